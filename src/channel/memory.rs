@@ -57,7 +57,8 @@ fn with_policy<T>(capacity: usize, on_full: OnFull) -> Result<(Sender<T>, Receiv
     mpmc::bounded_with(capacity, on_full).map(halves).ok_or_else(no_memory)
 }
 
-/// Creates a channel in memory that is never full, so a send never waits. It frees the memory of a burst once that has been received.
+/// Creates a channel in memory that is never full, so a send never waits. It frees its memory as its values are received, in
+/// steps of up to 64 MiB.
 ///
 /// Only the process's memory limits the backlog. Prefer [`bounded`] wherever a sender can be faster than its receivers.
 pub fn unbounded<T>() -> (Sender<T>, Receiver<T>) {

@@ -317,10 +317,13 @@ mod process {
         }
         let (sender, receiver) = headwater::channel::unbounded();
         let before = resident_bytes();
-        (0..128 << 10).for_each(|_| sender.send([1_u8; 1024]).expect("sent"));
+        (0..128 << 10).for_each(|number| sender.send([number; 256]).expect("sent"));
         // An allocation that outlives the burst keeps the allocator from shrinking a heap of small blocks.
         let _later = std::hint::black_box(vec![1_u8; 64 << 10]);
-        (0..128 << 10).for_each(|_| drop(receiver.recv().expect("a value")));
+        let receive = |number: u32| assert_eq!(receiver.recv().expect("a value")[255], number);
+        (0..100 << 10).for_each(receive);
+        assert!(resident_bytes().saturating_sub(before) < 48 << 20);
+        (100 << 10..128 << 10).for_each(receive);
         assert!(resident_bytes().saturating_sub(before) < 16 << 20);
     }
 

@@ -1,13 +1,15 @@
 //! The buffer of an unbounded queue: writers fill one vector while readers empty another, and the two then change places.
 //!
 //! The ends meet once for each batch, and a steady flow allocates nothing. A burst takes one large allocation, which allocators
-//! return to the system, whereas they often keep a heap of small blocks.
+//! return to the system, whereas they often keep a heap of small blocks. A larger burst takes several, so that no call copies or
+//! frees more than [`VECTOR_BYTES`].
 //!
 //! - MPMC-5: each end is like a ring of one slot. A caller moves it only while its stamp equals its position, and then owns that
 //!   end's vector until it stores the new position as the stamp. Only the allocator may run in between.
 //! - MPMC-6: the reader that owns the head also owns the writers' vector, once it has flagged the tail and the stamp has caught up.
 
-use std::mem::{MaybeUninit, swap};
+use std::collections::VecDeque;
+use std::mem::{MaybeUninit, replace, take};
 
 use crossbeam::utils::CachePadded;
 
@@ -20,6 +22,8 @@ use crate::ring::seeded_bugs::{Bug, is_seeded};
 
 /// The largest vector that is used again once it is empty.
 const KEPT_BYTES: usize = 64 << 10;
+/// The size from which a vector no longer grows. glibc keeps smaller allocations in its heap once it has freed one of their size.
+const VECTOR_BYTES: usize = 32 << 20;
 
 pub(super) struct List<T> {
     incoming: CachePadded<Incoming<T>>,
@@ -28,7 +32,30 @@ pub(super) struct List<T> {
 
 struct Incoming<T> {
     stamp: AtomicU64,
-    cells: UnsafeCell<Vec<Cell<T>>>,
+    vectors: UnsafeCell<Vectors<T>>,
+}
+
+/// The values that the readers have not taken over yet. The last vector is empty only if there is no full one.
+struct Vectors<T> {
+    full: VecDeque<Vec<Cell<T>>>,
+    last: Vec<Cell<T>>,
+}
+
+impl<T> Vectors<T> {
+    /// Makes room for `count` more cells in the last vector.
+    #[cold]
+    fn grow(&mut self, count: usize) {
+        if size_of_val(self.last.as_slice()) >= VECTOR_BYTES {
+            let next = Vec::with_capacity(count.max(VECTOR_BYTES.div_ceil(size_of::<T>())));
+            self.full.push_back(replace(&mut self.last, next));
+        }
+        self.last.reserve(count);
+    }
+
+    /// Returns the oldest vector. The empty `spare` takes its place if that is the last.
+    fn pop(&mut self, spare: Vec<Cell<T>>) -> Vec<Cell<T>> {
+        self.full.pop_front().unwrap_or_else(|| replace(&mut self.last, spare))
+    }
 }
 
 struct Outgoing<T> {
@@ -43,7 +70,8 @@ unsafe impl<T: Send> Sync for List<T> {}
 
 impl<T> List<T> {
     pub(super) fn new() -> Self {
-        let incoming = Incoming { stamp: AtomicU64::new(0), cells: UnsafeCell::new(Vec::new()) };
+        let vectors = Vectors { full: VecDeque::new(), last: Vec::new() };
+        let incoming = Incoming { stamp: AtomicU64::new(0), vectors: UnsafeCell::new(vectors) };
         let outgoing =
             Outgoing { stamp: AtomicU64::new(0), end: AtomicU64::new(0), cells: UnsafeCell::new(Vec::new()) };
         Self { incoming: CachePadded::new(incoming), outgoing: CachePadded::new(outgoing) }
@@ -68,7 +96,7 @@ impl<T> List<T> {
     /// Adds `count` cells, which must not be 0, unless the queue is closed.
     #[inline(always)]
     pub(super) fn claim_free(&self, state: &State, count: usize) -> Option<impl Iterator<Item = Claim<'_, T, FREE>>> {
-        let Incoming { stamp, cells } = &*self.incoming;
+        let Incoming { stamp, vectors } = &*self.incoming;
         let mut wait = SlotWait::default();
         let position = loop {
             // Acquire: pairs with the Release in `Claim::put`.
@@ -82,13 +110,16 @@ impl<T> List<T> {
                 _ => lose_race(&mut wait),
             }
         };
-        let added = cells.with_mut(
+        let added = vectors.with_mut(
             #[inline(always)]
-            |cells| {
-                // SAFETY: this caller owns the vector until it has used the last claim (MPMC-5).
-                let cells = unsafe { &mut *cells };
+            |vectors| {
+                // SAFETY: this caller owns the vectors until it has used the last claim (MPMC-5).
+                let vectors = unsafe { &mut *vectors };
+                if vectors.last.capacity() - vectors.last.len() < count {
+                    vectors.grow(count);
+                }
+                let cells = &mut vectors.last;
                 let len = cells.len();
-                cells.reserve(count);
                 if IS_MODEL {
                     cells.resize_with(len + count, || UnsafeCell::new(MaybeUninit::uninit()));
                 }
@@ -145,17 +176,18 @@ impl<T> List<T> {
             // SAFETY: this caller owns the cells, and they have been read.
             cells.iter().for_each(|cell| cell.with_mut(|place| unsafe { place.write_bytes(0, 1) }));
             cells.clear();
-            let end = state.tail.flag(SWAPPING) & !FLAGS;
+            let tail = state.tail.flag(SWAPPING) & !FLAGS;
             let mut wait = SlotWait::default();
             // Acquire: pairs with the Release in `Claim::put`.
-            while self.incoming.stamp.load(Ordering::Acquire) != end && !is_seeded(Bug::ChannelSwapsBesideAWriter) {
+            while self.incoming.stamp.load(Ordering::Acquire) != tail && !is_seeded(Bug::ChannelSwapsBesideAWriter) {
                 wait.pause();
             }
             // SAFETY: no writer is left inside, and none can enter (MPMC-6).
-            self.incoming.cells.with_mut(|incoming| swap(cells, unsafe { &mut *incoming }));
+            *cells = self.incoming.vectors.with_mut(|vectors| unsafe { &mut *vectors }.pop(take(cells)));
             state.tail.unflag(SWAPPING);
-            self.outgoing.end.store(end, Ordering::Relaxed); // Relaxed: ordered by the stamp.
             left = cells.len();
+            // Relaxed (both): ordered by the stamp.
+            self.outgoing.end.store(self.outgoing.end.load(Ordering::Relaxed) + left as u64 * STEP, Ordering::Relaxed);
         }
         if left == 1 && cells.capacity() > 1 && cells.capacity() * size_of::<T>() > KEPT_BYTES {
             *cells = cells.split_off(cells.len() - 1);
