@@ -21,8 +21,12 @@ pub(crate) struct SpinBackoff {
 }
 
 impl SpinBackoff {
-    /// Maximum number of spins before parking, which takes about 4 µs.
-    const SPINS_MAX: u32 = 100;
+    /// Maximum number of spins before parking, which takes about 10 µs. It outlasts a peer that lingers, because two threads that
+    /// answer each other go on parking for long once one of them has.
+    const SPINS_MAX: u32 = 255;
+    /// Maximum number of spins of a caller that may pass over the values that are ready, to get more at once.
+    #[cfg(feature = "broker")]
+    const GATHERING_SPINS_MAX: u32 = 100;
     const SPINS_MIN: u32 = 4;
     /// A wait spins in full again after so many failures. A few spins alone would never show that more of them are enough.
     const RETRY_INTERVAL: u8 = 64;
@@ -48,14 +52,15 @@ impl SpinBackoff {
 
     /// Spins at most `spins` times, and polls `ready` after every `interval` spins. The argument of `ready` says whether
     /// the poll is the last. Doubles `spins` for the next wait if `ready` returned a value, and halves it otherwise.
+    #[cfg(feature = "broker")]
     pub(crate) fn poll_spinning<R>(&mut self, interval: u32, ready: impl FnMut(bool) -> Option<R>) -> Option<R> {
-        self.spin_for(self.spins, interval, ready)
+        self.spin_for(self.spins.min(Self::GATHERING_SPINS_MAX), interval, ready)
     }
 
-    /// Spins like [`poll_spinning`](Self::poll_spinning) for a task, which is cheaper to suspend than a thread. It spins half as
+    /// Polls `ready` while it spins for a task, which is cheaper to suspend than a thread. It spins a fifth as
     /// long, and not at all while spinning is in vain, as it always is if one thread runs both ends.
     pub(super) fn poll_in_task<R>(&mut self, mut ready: impl FnMut() -> Option<R>) -> Option<R> {
-        self.spin_for((self.spins - Self::SPINS_MIN) / 2, 2, |_| ready())
+        self.spin_for((self.spins - Self::SPINS_MIN) / 5, 2, |_| ready())
     }
 
     fn spin_for<R>(&mut self, spins: u32, interval: u32, mut ready: impl FnMut(bool) -> Option<R>) -> Option<R> {
@@ -85,7 +90,7 @@ impl SpinBackoff {
     ) -> Option<R> {
         deadline.left()?;
         assert_may_block();
-        self.poll_spinning(1, |_| ready()).or_else(|| self.wait_after_spinning(deadline, ready, sleep))
+        self.spin_for(self.spins, 1, |_| ready()).or_else(|| self.wait_after_spinning(deadline, ready, sleep))
     }
 
     /// Waits like [`wait`](Self::wait), for a caller that has already spun without success.
