@@ -1,6 +1,7 @@
 //! Room in a channel that a sender has reserved for one value.
 
 use std::fmt;
+use std::panic::{RefUnwindSafe, UnwindSafe};
 
 use crate::channel::durable::DurableSender;
 use crate::channel::error::SendError;
@@ -52,6 +53,10 @@ impl<T> Permit<'_, T> {
         }
     }
 }
+
+// As for the sender.
+impl<T> UnwindSafe for Permit<'_, T> {}
+impl<T> RefUnwindSafe for Permit<'_, T> {}
 
 impl<T> fmt::Debug for Permit<'_, T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -19,7 +19,7 @@ use crate::platform::time::Deadline;
 use crate::ring::mpmc::{Closed, Next, Reader, Taking};
 
 /// The receiving half of a [channel](crate::channel). Threads and tasks can share one, or have a clone each. Each value goes
-/// to one of them. On a memory channel, receivers that wait take turns.
+/// to one of them. On a memory channel, calls that wait take turns. A stream and `try_recv` take whichever value they find.
 ///
 /// A `for` loop over a receiver blocks for each value. With the feature `stream`, a receiver is also a `Stream`. Both end when
 /// the channel is [closed](RecvError::Closed), and after the error for a deleted topic.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use headwater::{Broker, Record, channel};
 
 use crate::memory_support::{spawn_asleep, topic};
-use crate::support::{CountingWaker, FOREVER, join_thread};
+use crate::support::{CountingWaker, FOREVER, block_on, join_thread};
 
 /// A future that is waiting, and knows whether it has been woken since.
 pub(crate) struct Waiter<'a, R> {
@@ -238,6 +238,22 @@ fn every_receiver_gets_its_turn_at_a_value_that_is_put_back() -> anyhow::Result<
         }
         assert!(turns.iter().all(|turns| turns.get() >= 5), "{turns:?}");
     }
+    Ok(())
+}
+
+#[test]
+fn receive_that_has_been_passed_and_is_no_longer_polled_holds_up_no_later_one() -> anyhow::Result<()> {
+    let (sender, receiver) = channel::bounded(1);
+    let mut kept = Waiter::new(receiver.recv_async());
+    sender.send(0)?;
+    receiver.recv()?.ack()?;
+    assert!(kept.poll().is_none());
+    sender.send(1)?;
+    assert_eq!(receiver.recv_timeout(Duration::from_micros(1))?.as_deref(), Some(&1));
+    sender.send(2)?;
+    assert_eq!(*receiver.recv()?, 2);
+    sender.send(3)?;
+    assert_eq!(*block_on(receiver.recv_async())?, 3);
     Ok(())
 }
 

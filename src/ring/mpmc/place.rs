@@ -4,7 +4,7 @@ use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use crate::platform::sync::{IS_MODEL, spin};
-use crate::platform::time::Deadline;
+use crate::platform::time::{Deadline, Stopwatch};
 use crate::ring::mpmc::sleepers::Ticket;
 use crate::ring::mpmc::state::{End, LINGER_CAPACITY, State};
 use crate::ring::mpmc::waiters::Waiters;
@@ -15,6 +15,8 @@ use crate::ring::wakers::WakerKey;
 /// How long a task steps aside if it finds the line in use. Its thread would otherwise poll one waiting task after another, and
 /// take the line away from the thread that moves the values.
 const CROWD_SPINS: u32 = 1024;
+/// How long a reader leaves a value to a woken one. That can be a future which is never polled again.
+const GIVE_WAY_MAX: Duration = Duration::from_millis(1);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Side {
@@ -51,12 +53,14 @@ pub(super) struct Place<'a> {
     state: &'a State,
     side: Side,
     ticket: Option<Ticket>,
+    /// The time for which a reader has left a value to another. It keeps looking meanwhile.
+    giving_way: Option<Stopwatch>,
 }
 
 impl<'a> Place<'a> {
     #[inline(always)]
     pub(super) fn new(state: &'a State, side: Side) -> Self {
-        Self { state, side, ticket: None }
+        Self { state, side, ticket: None, giving_way: None }
     }
 
     #[inline(always)]
@@ -70,7 +74,9 @@ impl<'a> Place<'a> {
 
     #[inline(always)]
     pub(super) fn attempt(&self, look: Look) -> Attempt {
-        Attempt { look, gives_way: self.waiters().must_give_way(self.ticket) }
+        let is_patient =
+            || self.giving_way.is_none_or(|since| u128::from(since.elapsed_ns()) < GIVE_WAY_MAX.as_nanos());
+        Attempt { look, gives_way: self.waiters().must_give_way(self.ticket) && is_patient() }
     }
 
     /// Returns whether the call has had to sleep.
@@ -88,7 +94,11 @@ impl<'a> Place<'a> {
                 return Poll::Ready(answer);
             }
         }
-        self.poll_as(waker, false, attempt).map_or(Poll::Pending, Poll::Ready)
+        let answer = self.poll_as(waker, false, attempt);
+        if answer.is_none() && self.giving_way.is_some() {
+            waker.wake_by_ref();
+        }
+        answer.map_or(Poll::Pending, Poll::Ready)
     }
 
     #[inline]
@@ -100,7 +110,11 @@ impl<'a> Place<'a> {
             let (ticket, previous_waker) = self.waiters().sleep(self.ticket, waker, is_thread);
             self.ticket = Some(ticket);
             drop(previous_waker);
-            attempt(self.attempt(if is_seeded(Bug::ChannelSleepsAfterAQuickLook) { Look::Quick } else { Look::Exact }))
+            let last =
+                self.attempt(if is_seeded(Bug::ChannelSleepsAfterAQuickLook) { Look::Quick } else { Look::Exact });
+            let leaves_value = last.gives_way && self.side == Side::Readers && !IS_MODEL && self.state.len() > 0;
+            self.giving_way = leaves_value.then(|| self.giving_way.unwrap_or_else(Stopwatch::start));
+            attempt(last)
         })
     }
 
@@ -111,7 +125,7 @@ impl<'a> Place<'a> {
         let newcomer = Self::new(self.state, self.side);
         let sleep = |_| self.sleep(deadline, &attempt);
         let answer = backoff.with(|backoff| backoff.wait(deadline, || attempt(newcomer.attempt(Look::Quick)), sleep));
-        answer.or_else(|| attempt(self.attempt(Look::Exact)))
+        answer.or_else(|| attempt(Attempt::AT_ONCE))
     }
 
     fn sleep<R>(&mut self, deadline: Deadline, attempt: impl Fn(Attempt) -> Option<R>) -> Option<R> {
@@ -120,7 +134,8 @@ impl<'a> Place<'a> {
             if let Some(answer) = self.poll_as(&waker, true, &attempt) {
                 return Some(answer);
             }
-            park(deadline.left()?);
+            let left = deadline.left()?;
+            park(if self.giving_way.is_some() { left.min(GIVE_WAY_MAX) } else { left });
         }
     }
 
