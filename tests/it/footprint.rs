@@ -304,10 +304,22 @@ mod process {
         false
     }
 
+    /// Returns the resident size without the program's own code, of which the kernel maps a varying amount.
     fn resident_bytes() -> u64 {
-        let status = std::fs::read_to_string("/proc/self/smaps_rollup").expect("procfs");
-        let kib = status.lines().find_map(|line| line.strip_prefix("Rss:")?.trim().strip_suffix(" kB")?.parse().ok());
-        kib.map(|kib: u64| kib << 10).expect("the resident size")
+        let sizes = std::fs::read_to_string("/proc/self/smaps").expect("procfs");
+        let program = std::env::current_exe().expect("this test program");
+        let mut is_program = false;
+        let mut total_kib = 0;
+        for line in sizes.lines() {
+            match line.split_once(' ').expect("a name and a value") {
+                ("Rss:", size) if !is_program => {
+                    total_kib += size.trim().trim_end_matches(" kB").parse::<u64>().expect("a size");
+                }
+                (name, _) if name.ends_with(':') => {}
+                (_, mapping) => is_program = mapping.ends_with(&*program.to_string_lossy()),
+            }
+        }
+        total_kib << 10
     }
 
     #[test]
