@@ -7,8 +7,9 @@
 //! in its `select!`, so a later branch cannot overtake an earlier one that has a value. A count in each handle could not ensure
 //! that. A receive that has sat through a pause proceeds at its next poll, so a timeout around it does not fire.
 //!
-//! Any other call, such as a send, can lose its value if it is cancelled. It yields only for the calls of its own task: if that
-//! task has just yielded, or has made [`TASK_BUDGET`] calls since the thread's budget ran out. It proceeds after [`DELAY_MAX_NS`].
+//! Any other call, such as a send, can lose its value if it is cancelled, so it goes on during a pause. It yields if its task has
+//! just yielded, or has made [`TASK_BUDGET`] calls since the thread's budget ran out, or if all tasks have made [`OVERDRAFT_MAX`].
+//! It proceeds after [`DELAY_MAX_NS`], unless other branches of its `select!` yield too.
 //!
 //! Two more rules keep every call from starving. A task that has already sat through a pause leads the next one, so busy tasks
 //! take turns. And a pause also ends if one of its calls is cancelled, or if its leader is no longer polled on this thread.
