@@ -12,7 +12,8 @@
 //! It proceeds after [`DELAY_MAX_NS`], unless other branches of its `select!` yield too.
 //!
 //! Two more rules keep every call from starving. A task that has already sat through a pause leads the next one, so busy tasks
-//! take turns. And a pause also ends if one of its calls is cancelled, or if its leader is no longer polled on this thread.
+//! take turns. And a pause also ends if one of its calls is cancelled. If its leader is no longer polled on this thread, the oldest
+//! of the other calls leads it, because that too comes first in its `select!`.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -48,8 +49,12 @@ static PAUSES: StaticCounter = StaticCounter::new(0);
 struct Pause {
     number: usize,
     polls: u32,
-    /// The value of `polls` at the leader's last poll.
+    /// The [`Seat::first_poll`] of the leader.
+    leader: u32,
+    /// The value of `polls` at the leader's last poll, or when it became the leader.
     leader_poll: u32,
+    /// The least [`Seat::first_poll`] of the calls that have been polled twice since then.
+    heir: u32,
     /// The value of `polls` when a call last had its first poll since the leader's. Merged streams poll only two members each
     /// time, so the leader's turn can be far off.
     advance_poll: u32,
@@ -93,24 +98,30 @@ pub(crate) struct Pacer {
 enum Kind {
     Receive,
     Stream,
-    /// The wait for a stop or a close.
-    Signal,
     Other,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Progress {
     New,
-    /// The call has yielded in this `pause`, last as its poll number `poll`, and `repeats` times since the pause has advanced.
-    /// It has led the pause at that poll if `has_led`, and has first yielded at `start`.
-    Paused {
-        pause: usize,
-        poll: u32,
-        repeats: u32,
-        has_led: bool,
-        start: Stopwatch,
-    },
+    Paused(Seat),
     Proceeded,
+}
+
+/// The state of a call that has yielded.
+#[derive(Clone, Copy, Debug)]
+struct Seat {
+    /// The [`Pause::number`].
+    pause: usize,
+    /// The values of [`Pause::polls`] at the call's first and last poll in that pause.
+    first_poll: u32,
+    last_poll: u32,
+    /// The polls since the pause has advanced.
+    repeats: u32,
+    /// Whether the call has led the pause at its last poll.
+    has_led: bool,
+    /// The time since the call first yielded.
+    start: Stopwatch,
 }
 
 impl Pacer {
@@ -173,72 +184,93 @@ impl Pacer {
             return Poll::Ready(());
         }
         let mut pause = PAUSE.get().unwrap_or_else(start_pause);
-        let mut leads = pause.polls == 0;
-        let mut repeated = 0;
-        let mut advances = true;
-        match self.progress {
-            Progress::Paused { pause: number, poll, repeats, start, .. } if number == pause.number => {
-                leads = poll == pause.leader_poll;
-                advances = poll <= pause.leader_poll;
-                // The branches of one `select!` get equal counts, so the first loses its patience first.
-                repeated = if !advances && poll > pause.advance_poll { repeats + 1 } else { 0 };
-                if leads && (pause.polls >= PAUSE_POLLS || is_interval_over()) {
-                    end_pause();
-                    return Poll::Ready(());
-                }
-                let has_other_branches = has_yielded && poll != pause.polls;
-                if self.kind == Kind::Other && !has_other_branches && start.elapsed_ns() >= DELAY_MAX_NS {
-                    // The task's next call takes the place of this one, or of a leader that has not been polled since.
-                    OWN_BUDGET.set((task, 0));
-                    if leads || !advances {
-                        PAUSE.set(Some(Pause { successor: Successor::Chosen(task), ..pause }));
-                    }
-                    return Poll::Ready(());
-                }
-                if repeated >= LEADER_PATIENCE {
-                    end_pause();
-                    if self.kind != Kind::Signal {
-                        return Poll::Ready(());
-                    }
-                    // Earlier merged streams count more slowly, so the task starts again from its first branch.
-                    waker.wake_by_ref();
-                    return Poll::Pending;
-                }
+        let seat = match self.progress {
+            Progress::Paused(seat) if seat.pause == pause.number => {
+                let has_other_branches = has_yielded && seat.last_poll != pause.polls;
+                pause.poll_again(seat, task, self.kind == Kind::Other && !has_other_branches)
             }
             // A stream stays paused when its `select!` ends, so it has not starved if it is a later branch of the same task.
-            Progress::Paused { .. } if self.kind == Kind::Stream && has_yielded => {}
-            // Others have taken it for gone. Tokio polls the future of `block_on` only once in 61 polls.
-            Progress::Paused { has_led: true, .. } => {
-                end_pause();
-                return Poll::Ready(());
+            Progress::Paused(_) if self.kind == Kind::Stream && has_yielded => Some(pause.join(task)),
+            Progress::Paused(seat) => {
+                pause.let_pass(seat, task);
+                None
             }
-            Progress::Paused { .. } => {
-                if pause.successor != Successor::Leading {
-                    pause.successor = Successor::Chosen(task);
-                }
-                PAUSE.set(Some(pause));
-                return Poll::Ready(());
-            }
-            _ if pause.successor == Successor::Chosen(task) => {
-                leads = true;
-                pause.successor = Successor::Leading;
-            }
-            _ => {}
-        }
-        pause.polls = pause.polls.wrapping_add(1);
-        pause.last_task = task;
-        if leads {
-            pause.leader_poll = pause.polls;
-        }
-        if advances {
-            pause.advance_poll = pause.polls;
-        }
-        PAUSE.set(Some(pause));
-        let start = if let Progress::Paused { start, .. } = self.progress { start } else { Stopwatch::start() };
-        self.progress =
-            Progress::Paused { pause: pause.number, poll: pause.polls, repeats: repeated, has_led: leads, start };
+            _ => Some(pause.join(task)),
+        };
+        let Some(seat) = seat else { return Poll::Ready(()) };
+        self.progress = Progress::Paused(seat);
         waker.wake_by_ref();
         Poll::Pending
+    }
+}
+
+/// Each of these methods stores the pause, or ends it.
+impl Pause {
+    /// Adds a call of `task`.
+    fn join(&mut self, task: Task) -> Seat {
+        let first_poll = self.polls.wrapping_add(1);
+        if self.successor == Successor::Chosen(task) {
+            self.successor = Successor::Leading;
+            self.leader = first_poll;
+        }
+        let start = Stopwatch::start();
+        self.count(Seat { pause: self.number, first_poll, last_poll: 0, repeats: 0, has_led: false, start }, task)
+    }
+
+    /// Handles a further poll of a call. Returns `None` if it proceeds, as one that `is_urgent` does after [`DELAY_MAX_NS`].
+    fn poll_again(&mut self, mut seat: Seat, task: Task, is_urgent: bool) -> Option<Seat> {
+        let is_repeated = seat.last_poll > self.leader_poll;
+        seat.repeats = if is_repeated && seat.last_poll > self.advance_poll { seat.repeats + 1 } else { 0 };
+        if is_repeated {
+            self.heir = self.heir.min(seat.first_poll);
+        }
+        if seat.repeats >= LEADER_PATIENCE {
+            self.leader = std::mem::replace(&mut self.heir, u32::MAX);
+            self.leader_poll = self.polls;
+        }
+        let leads = seat.first_poll == self.leader;
+        if leads && (self.polls >= PAUSE_POLLS || is_interval_over()) {
+            end_pause();
+            return None;
+        }
+        if is_urgent && seat.start.elapsed_ns() >= DELAY_MAX_NS {
+            // The task's next call takes the place of this one, or of a leader that has not been polled since.
+            OWN_BUDGET.set((task, 0));
+            if leads || is_repeated {
+                self.successor = Successor::Chosen(task);
+            }
+            PAUSE.set(Some(*self));
+            return None;
+        }
+        Some(self.count(seat, task))
+    }
+
+    /// Lets a call proceed that has sat through an earlier pause.
+    fn let_pass(&mut self, seat: Seat, task: Task) {
+        // Others have taken it for gone. Tokio polls the future of `block_on` only once in 61 polls.
+        if seat.has_led {
+            return end_pause();
+        }
+        if self.successor != Successor::Leading {
+            self.successor = Successor::Chosen(task);
+        }
+        PAUSE.set(Some(*self));
+    }
+
+    /// Counts a poll at which a call yields.
+    fn count(&mut self, seat: Seat, task: Task) -> Seat {
+        self.polls = self.polls.wrapping_add(1);
+        self.last_task = task;
+        if seat.last_poll <= self.leader_poll {
+            self.advance_poll = self.polls;
+        }
+        let leads = seat.first_poll == self.leader;
+        if leads {
+            self.leader_poll = self.polls;
+            self.heir = u32::MAX;
+        }
+        PAUSE.set(Some(*self));
+        Seat { last_poll: self.polls, has_led: leads, ..seat }
     }
 }
 
@@ -246,8 +278,8 @@ impl Pacer {
 impl Drop for Pacer {
     #[inline(always)]
     fn drop(&mut self) {
-        if let Progress::Paused { pause: number, .. } = self.progress
-            && PAUSE.get().is_some_and(|pause| pause.number == number)
+        if let Progress::Paused(seat) = self.progress
+            && PAUSE.get().is_some_and(|pause| pause.number == seat.pause)
         {
             end_pause();
         }
@@ -260,7 +292,9 @@ fn start_pause() -> Pause {
     Pause {
         number,
         polls: 0,
+        leader: 1,
         leader_poll: 0,
+        heir: u32::MAX,
         advance_poll: 0,
         successor: Successor::Vacant,
         last_task: std::ptr::null(),
@@ -328,7 +362,7 @@ pub(crate) fn cooperate<F: Future + Unpin>(future: F) -> impl Future<Output = F:
 /// Yields only if other calls on this thread do. A wait for a stop or a close awaits this first, so that it overtakes none of them.
 pub(crate) async fn join_pause() {
     if PAUSE.get().is_some() {
-        Pacer { progress: Progress::New, kind: Kind::Signal }.run(std::future::ready(())).await;
+        Pacer::for_receive().run(std::future::ready(())).await;
     }
 }
 

@@ -153,13 +153,20 @@ fn slow_sender_does_not_prolong_a_pause_whose_leader_has_left() {
 
 #[test]
 fn first_branch_wins_if_the_leader_of_a_pause_has_left_the_thread() {
-    for members in [1, 5] {
+    for members in [1, 5, 100] {
         let (backlog, stop, task) = (filled(BACKLOG), StopHandle::new(), new_task());
         stop.stop();
         let _leader = until_it_yields(&new_task(), || backlog.recv_async());
         let mut merged = FuturesUnordered::from_iter((0..members).map(|_| backlog.recv_async()));
         let mut select = Box::pin(async {
             tokio::select! { biased; _ = merged.next() => {}, () = stop.stopped() => panic!("the stop has won") }
+        });
+        while poll(&mut select, &task).is_pending() {}
+
+        let _leader = until_it_yields(&new_task(), || backlog.recv_async());
+        let mut merged = FuturesUnordered::from_iter((0..members).map(|_| backlog.recv_async()));
+        let mut select = Box::pin(async {
+            tokio::select! { biased; _ = merged.next() => {}, _ = backlog.recv_async() => panic!("{members} members") }
         });
         while poll(&mut select, &task).is_pending() {}
 
