@@ -182,7 +182,7 @@ impl<T> Sender<T> {
     pub async fn reserve_async(&self) -> Result<Permit<'_, T>, SendError<()>> {
         Ok(Permit(match &self.0 {
             Flavor::Memory(writer) => {
-                take_turn(writer).await;
+                cooperate(ready(())).await;
                 let reserved = match writer.without_waiting(|| writer.reserve_at_once()) {
                     Overflow::Done(reserved) => reserved,
                     Overflow::Rejected | Overflow::AllReserved => return Err(SendError::Full(())),
@@ -330,13 +330,6 @@ impl<T> SendFuture<'_, T> {
                 Poll::Ready(Ok(()))
             }
         }
-    }
-}
-
-/// Lets other tasks run now and then, if the sends of `writer` never wait.
-async fn take_turn<T>(writer: &Writer<T>) {
-    if writer.on_full() != OnFull::Block {
-        cooperate(ready(())).await;
     }
 }
 

@@ -13,11 +13,13 @@
 //! # Speed
 //!
 //! A call reads only its own end and its slot. It reads the other end's position only before it sleeps or gives up. The loser of
-//! a race [steps aside](state::step_aside), and a caller that has caught up with the other end [lingers](state::End::linger).
+//! a race [steps aside](state::step_aside), and a caller that has caught up with the other end [lingers](state::End::linger). A thread
+//! that spins [yields] while that pays.
 
 mod position;
 mod sleepers;
 mod waiters;
+mod yields;
 mod state;
 mod slots;
 mod list;

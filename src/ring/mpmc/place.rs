@@ -3,20 +3,20 @@
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
-use crate::platform::sync::{IS_MODEL, spin};
+use crate::platform::sync::IS_MODEL;
 use crate::platform::time::{Deadline, Stopwatch};
 use crate::ring::mpmc::sleepers::Ticket;
 use crate::ring::mpmc::state::{End, LINGER_CAPACITY, State};
 use crate::ring::mpmc::waiters::Waiters;
+use crate::ring::mpmc::yields::SPINS_PER_YIELD;
 use crate::ring::notify::{park, thread_waker};
 use crate::ring::seeded_bugs::{Bug, is_seeded};
 use crate::ring::wakers::WakerKey;
 
-/// How long a task steps aside if it finds the line in use. Its thread would otherwise poll one waiting task after another, and
-/// take the line away from the thread that moves the values.
-const CROWD_SPINS: u32 = 1024;
 /// How long a reader leaves a value to a woken one. That can be a future which is never polled again.
 const GIVE_WAY_MAX: Duration = Duration::from_millis(1);
+/// The same for a reader in a task. It has no timer, so it keeps its thread busy meanwhile.
+const TASK_GIVE_WAY_MAX: Duration = Duration::from_micros(30);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Side {
@@ -72,10 +72,16 @@ impl<'a> Place<'a> {
         if self.side == Side::Writers { &self.state.tail } else { &self.state.head }
     }
 
+    fn other_end(&self) -> &'a End {
+        if self.side == Side::Writers { &self.state.head } else { &self.state.tail }
+    }
+
     #[inline(always)]
     pub(super) fn attempt(&self, look: Look) -> Attempt {
-        let is_patient =
-            || self.giving_way.is_none_or(|since| u128::from(since.elapsed_ns()) < GIVE_WAY_MAX.as_nanos());
+        let is_patient = || {
+            let max = if self.ticket.is_some_and(|ticket| ticket.is_thread) { GIVE_WAY_MAX } else { TASK_GIVE_WAY_MAX };
+            self.giving_way.is_none_or(|since| u128::from(since.elapsed_ns()) < max.as_nanos())
+        };
         Attempt { look, gives_way: self.waiters().must_give_way(self.ticket) && is_patient() }
     }
 
@@ -94,6 +100,9 @@ impl<'a> Place<'a> {
                 return Poll::Ready(answer);
             }
         }
+        if self.side == Side::Writers {
+            self.other_end().yields.postpone();
+        }
         let answer = self.poll_as(waker, false, attempt);
         if answer.is_none() && self.giving_way.is_some() {
             waker.wake_by_ref();
@@ -104,9 +113,6 @@ impl<'a> Place<'a> {
     #[inline]
     fn poll_as<R>(&mut self, waker: &Waker, is_thread: bool, attempt: impl Fn(Attempt) -> Option<R>) -> Option<R> {
         attempt(self.attempt(Look::Quick)).or_else(|| {
-            if !is_thread && !IS_MODEL && self.waiters().is_in_use() {
-                spin(CROWD_SPINS);
-            }
             let (ticket, previous_waker) = self.waiters().sleep(self.ticket, waker, is_thread);
             self.ticket = Some(ticket);
             drop(previous_waker);
@@ -123,8 +129,17 @@ impl<'a> Place<'a> {
         let deadline = if timeout == Duration::MAX { Deadline::never() } else { Deadline::after(timeout) };
         let backoff = &self.end().backoff;
         let newcomer = Self::new(self.state, self.side);
-        let sleep = |_| self.sleep(deadline, &attempt);
-        let answer = backoff.with(|backoff| backoff.wait(deadline, || attempt(newcomer.attempt(Look::Quick)), sleep));
+        let mut spins = 0;
+        let look = || {
+            spins += 1;
+            attempt(newcomer.attempt(Look::Quick)).or_else(|| {
+                if spins % SPINS_PER_YIELD == 0 {
+                    newcomer.end().yields.offer(|| newcomer.state.moved(newcomer.other_end()));
+                }
+                None
+            })
+        };
+        let answer = backoff.with(|backoff| backoff.wait(deadline, look, |_| self.sleep(deadline, &attempt)));
         answer.or_else(|| attempt(Attempt::AT_ONCE))
     }
 

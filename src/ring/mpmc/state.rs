@@ -11,6 +11,7 @@ use crate::ring::backoff::SharedBackoff;
 use crate::ring::mpmc::Closed;
 use crate::ring::mpmc::position::{CLOSED, FLAGS, HAS_PERMITS, Laps};
 use crate::ring::mpmc::waiters::Waiters;
+use crate::ring::mpmc::yields::Yields;
 use crate::ring::seeded_bugs::{Bug, is_seeded};
 
 /// Bytes that keep two fields out of one cache line. An aligned allocation would do that too, but is slower and larger.
@@ -54,6 +55,7 @@ pub(super) struct End {
     /// The waits since callers last gave up lingering. From `LINGER_INTERVAL` on, it counts the tries that are left instead.
     waits: AtomicU32,
     pub(super) backoff: SharedBackoff,
+    pub(super) yields: Yields,
 }
 
 impl End {
@@ -141,6 +143,11 @@ impl State {
         let head = self.laps.count(self.head.load());
         let tail = self.laps.count(self.tail.load());
         tail.saturating_sub(head).min(self.capacity.unwrap_or(u64::MAX))
+    }
+
+    /// Returns the number of values that have passed `end`. It can be out of date.
+    pub(super) fn moved(&self, end: &End) -> u64 {
+        self.laps.count(end.peek())
     }
 
     pub(super) fn dropped(&self) -> u64 {

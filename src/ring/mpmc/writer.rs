@@ -154,8 +154,7 @@ impl<T> Writer<T> {
     /// Waits asynchronously until it has reserved a slot. This is cancel-safe.
     pub(crate) async fn reserve_async(&self) -> Result<Reservation<'_, T>, Closed> {
         let mut place = Place::new(&self.0.state, Side::Writers);
-        let mut pacer = Pacer::for_call();
-        let reserved = poll_fn(|cx| pacer.poll(cx, |cx| place.poll(cx.waker(), |it| self.try_reserve(it)))).await;
+        let reserved = poll_fn(|cx| place.poll(cx.waker(), |attempt| self.try_reserve(attempt))).await;
         place.finish();
         reserved
     }
