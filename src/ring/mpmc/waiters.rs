@@ -1,8 +1,8 @@
 //! The callers that wait at one end of a queue, in the order of their arrival.
 //!
 //! An item is a value for a reader, and a free slot for a writer. Each new item wakes the first sleeping waiter. One that is
-//! woken in vain keeps its place. When it is woken again, the others leave the last item to it, so none starves. If they did
-//! so the first time, every item of a small queue would wait for a thread or a task to be scheduled.
+//! woken in vain keeps its place. When it is woken again, the others leave the last item to it, so none starves. The first time,
+//! they do so only for a sending task. Otherwise every item of a small queue would wait for a thread to be scheduled.
 //!
 //! A woken thread is sure to run, so nobody else is woken until it has left, and then it wakes others for the items that remain.
 //! A task can keep a future without polling it. A woken future therefore stands for only one item, which is all that it delays.
@@ -183,8 +183,9 @@ impl Waiters {
         let (ticket, waker) = line.sleeping.pop_first()?;
         line.woken += 1;
         line.woken_threads += u32::from(ticket.is_thread);
+        let is_owed = ticket.was_passed || !(self.are_readers || ticket.is_thread);
         // Relaxed (both): ordered by the lock.
-        if ticket.was_passed && !(1..ticket.number).contains(&self.owed_to.load(Ordering::Relaxed)) {
+        if is_owed && !(1..ticket.number).contains(&self.owed_to.load(Ordering::Relaxed)) {
             self.owed_to.store(ticket.number, Ordering::Relaxed);
         }
         Some(waker)
