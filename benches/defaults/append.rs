@@ -1,5 +1,6 @@
 //! Single sends to the page cache. One thread sends 3,000,000 records with `Acks::Appended` to a new topic. khata-rs
-//! writes the same values to a new queue, with its CRC-16 switched on.
+//! writes the same values to a new queue, with its CRC-16 switched on. It has no keys, so it gets none in the row with keys of
+//! 8 bytes.
 
 use std::hint::black_box;
 use std::time::Instant;
@@ -10,16 +11,20 @@ use crate::log::{open, producer, scratch_dir, value};
 use crate::rounds::{Options, per_second, remove};
 use crate::{Rounds, VALUE_BYTES, close, scaled};
 
-pub(crate) fn compare(options: &Options) -> Rounds {
+pub(crate) fn compare(options: &Options, key: Option<&[u8]>) -> Rounds {
     let (value, records) = (value(VALUE_BYTES), scaled(options, 3e6));
-    options.interleave(|| headwater(&value, records), || khata(&value, records))
+    options.interleave(|| headwater(key, &value, records), || khata(&value, records))
 }
 
-fn headwater(value: &[u8], records: u64) -> f64 {
+fn headwater(key: Option<&[u8]>, value: &[u8], records: u64) -> f64 {
     let dir = scratch_dir();
     let (broker, topic) = open(dir.path());
     let mut producer = producer(&topic, Acks::Appended);
-    let rate = repeat(records, || _ = producer.produce(Record::new(black_box(value))).expect("send failed"));
+    let mut send = |record: Record<'_>| _ = producer.produce(record).expect("send failed");
+    let rate = match key {
+        None => repeat(records, || send(Record::new(black_box(value)))),
+        Some(key) => repeat(records, || send(Record::new(black_box(value)).key(black_box(key)))),
+    };
     assert_eq!(topic.metrics()[0].log_end, records + 1);
     close(broker, dir);
     rate

@@ -43,6 +43,7 @@ mod bytes;
 mod channel;
 #[cfg_attr(not(feature = "unbounded"), allow(dead_code))]
 mod channel_peers;
+mod cold;
 mod daemon;
 #[path = "../common/fill.rs"]
 mod fill;
@@ -92,9 +93,18 @@ const STD: &str = "std's channel";
 const ROWS: &[Row] = &[
     ("loop", "Poll a backlog, read every byte, commit", MAPPED, "M/s", replay::with_commits),
     ("pipeline", "`send_nowait`, fsync, consume and commit", "`write` and one fsync", "M/s", pipeline::compare),
-    ("append", "Single sends to the page cache", "khata-rs with checksums", "M/s", append::compare),
+    ("append", "Single sends to the page cache", "khata-rs with checksums", "M/s", |options| {
+        append::compare(options, None)
+    }),
+    ("append-keys", "The same with keys", "khata-rs with checksums", "M/s", |options| {
+        append::compare(options, Some(b"key-0123"))
+    }),
     ("singles", "Replay of single sends", MAPPED, "M/s", replay::singles),
     ("batches", "Replay of batches", MAPPED, "M/s", replay::batches),
+    ("cold", "Replay of 1 KiB records from the disk", "`read` of the files", "M/s", |options| {
+        cold::compare(options, 1)
+    }),
+    ("cold64", "The same, 64 partitions", "`read` of the files", "M/s", |options| cold::compare(options, 64)),
     ("sync1", "Fsynced sends, 1 thread", DISK, "k/s", |options| synced::sends(options, 1)),
     ("sync16", "Fsynced sends, 16 threads", DISK, "k/s", |options| synced::sends(options, 16)),
     ("spread", "Fsynced sends, 16 threads on 64 partitions", DISK, "k/s", synced::spread),
