@@ -20,6 +20,8 @@ mod bytes;
 mod compacted;
 #[path = "compat/golden.rs"]
 mod golden;
+#[path = "compat/open_frames.rs"]
+mod open_frames;
 #[path = "compat/producers.rs"]
 mod producers;
 #[path = "compat/queues.rs"]
@@ -118,7 +120,7 @@ fn numbers_are_big_endian_only_inside_batches() {
     assert_eq!((crc32(b"123456789"), bytes::crc32c(b"123456789")), (0xCBF4_3926, 0xE306_9283));
     for directory in Directory::both() {
         let (_, segment) = directory.segments("events", 0).remove(0);
-        assert_eq!(segment[8..12], [1, 0, 0, 0], "F-1: version of {}", directory.what);
+        assert!(matches!(segment[8..12], [1 | 3, 0, 0, 0]), "F-1: version of {}", directory.what);
         assert_eq!(segment[32..40], SEGMENT_BYTES.to_le_bytes(), "F-1: size of {}", directory.what);
         let (frame, batch) = batches(&segment).remove(3);
         assert_eq!(batch.records.len(), 3);
@@ -399,7 +401,7 @@ fn only_sealed_segments_end_with_a_pad_frame() {
         assert_eq!((pad.kind, pad.end), (Kind::Pad, segments[0].1.len()), "F-11: {}", directory.what);
         assert!(sealed[..sealed.len() - 1].iter().all(|frame| frame.kind == Kind::Batch), "F-11");
         assert!(frames(&segments[1].1).iter().all(|frame| frame.kind == Kind::Batch), "F-11: {}", directory.what);
-        // The kinds 0 and 3 are not assigned.
+        // The kind 0 is not assigned, and a frame of kind 3 has another commit word (F-89).
         for kind in [0, 3] {
             let refusal =
                 read_error_after_change(&directory, |file, frame| file[frame + 3] = file[frame + 3] & 0x3F | kind << 6);
@@ -803,14 +805,14 @@ fn segment_of_later_version_is_rejected_unmodified() {
     for (at, is_last) in [(1, true), (0, false)] {
         let directory = Directory::golden();
         change(&directory.segments("events", 0)[at].0, |file| {
-            file[8] = 3;
+            file[8] = 4;
             write_checksum(file, 64);
         });
         let before = directory.snapshot();
         let opened = open(&directory).topic("events").open().map(drop);
         let refusal = if is_last { opened } else { opened.and_then(|()| read(&open(&directory)).map(drop)) };
         let refusal = refusal.expect_err("F-18");
-        let Error::UnsupportedVersion { path, found: 3, supported: 2 } = &refusal else { panic!("F-18: {refusal}") };
+        let Error::UnsupportedVersion { path, found: 4, supported: 3 } = &refusal else { panic!("F-18: {refusal}") };
         assert!(name(path).ends_with(".log"), "{}", path.display());
         assert!(directory.snapshot() == before, "F-18: something was changed");
     }

@@ -9,7 +9,7 @@ use crate::batch::header::{
     HEADER_LEN, LAST_OFFSET_DELTA_AT, LEADER_EPOCH_AT, LENGTH_EXCLUDES, MAGIC, MAGIC_AT, MAX_TIMESTAMP_AT,
     PRODUCER_EPOCH_AT, PRODUCER_ID_AT, RECORDS_COUNT_AT, crc_of, put_field,
 };
-use crate::batch::single::ShortRecord;
+use crate::batch::single::{RecordBody, ShortRecord};
 use crate::batch::varint;
 use crate::common::record::{Header, Record};
 use crate::common::types::Timestamp;
@@ -73,11 +73,35 @@ impl BatchBuilder {
         Ok(deltas.offset.unsigned_abs())
     }
 
+    /// Adds a record like [`push`](Self::push), but faster. Returns `false`, and adds nothing, if it is the first or too far from that.
+    #[inline(always)]
+    pub(crate) fn push_short(&mut self, record: ShortRecord<'_>, timestamp: Timestamp) -> bool {
+        let size = self.end + record.len_max();
+        if self.count == 0 || size > BATCH_LEN_MAX {
+            return false;
+        }
+        if self.buffer.len() < size {
+            self.grow(size);
+        }
+        let (timestamp_delta, count) = (timestamp.0.wrapping_sub(self.base_timestamp), self.count());
+        let Some(end) = record.put(&mut self.buffer, self.end, timestamp_delta, count) else { return false };
+        self.end = end;
+        self.max_timestamp = self.max_timestamp.max(timestamp.0);
+        self.count += 1;
+        true
+    }
+
     /// Returns a batch of `record` alone, without a producer ID. It overwrites the builder's records, so the builder must be
     /// [cleared](Self::clear) before it gets another.
     #[inline(always)]
     pub(crate) fn encode_short(&mut self, record: ShortRecord<'_>, timestamp: Timestamp) -> &mut [u8] {
         record.encode(timestamp, &mut self.buffer)
+    }
+
+    /// Returns the body of `record`, and overwrites the builder's records as [`encode_short`](Self::encode_short) does.
+    #[inline(always)]
+    pub(crate) fn encode_body(&mut self, record: ShortRecord<'_>) -> RecordBody<'_> {
+        record.encode_body(&mut self.buffer)
     }
 
     /// Adds a record without a key, as [`push`](Self::push) does. `headers` is the result of [`encode_headers`].
@@ -305,7 +329,7 @@ fn as_i32(len: usize) -> i32 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::batch::single::PAYLOAD_MAX;
+    use crate::batch::single::{PAYLOAD_MAX, PREFIX_ROOM};
 
     /// The expected bytes, derived from Kafka's format description and not from this encoder. The CRC comes from an
     /// independent bitwise CRC-32C implementation.
@@ -413,6 +437,16 @@ mod tests {
                 let mut builder = BatchBuilder::new();
                 builder.push(&record, timestamp).expect("it fits");
                 assert_eq!(short.encode(timestamp, &mut buffer), builder.seal());
+                let body = &RecordBody::of_single(builder.seal()).0[PREFIX_ROOM..];
+                assert_eq!(&short.encode_body(&mut buffer).0[PREFIX_ROOM..], body);
+                let mut fast = BatchBuilder::new();
+                fast.push(&record, timestamp).expect("it fits");
+                for delta in [0, 63, 64, -64, -65, 8191, -8192] {
+                    builder.push(&record, Timestamp(timestamp.0 + delta)).expect("it fits");
+                    assert!(fast.push_short(short, Timestamp(timestamp.0 + delta)));
+                }
+                assert!(!fast.push_short(short, Timestamp(timestamp.0 + 8192)));
+                assert_eq!(fast.seal(), builder.seal());
                 assert!(ShortRecord::within(&record, encoded_len(&record) - 1).is_none());
             }
         }

@@ -23,6 +23,7 @@ pub(crate) mod varint;
 pub(crate) mod header;
 pub(crate) mod single;
 pub(crate) mod encode;
+pub(crate) mod growing;
 pub(crate) mod decode;
 pub(crate) mod locate;
 pub(crate) mod compression;

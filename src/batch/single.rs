@@ -1,12 +1,13 @@
-//! Encodes a batch of one short record, which is what most single sends are.
+//! Encodes short records, which is what most are.
 //!
-//! Such a batch has a constant header but for its length, timestamps and checksum, and no varint of more than two bytes.
-//! [`BatchBuilder`](super::BatchBuilder) writes the same bytes with three times the instructions.
+//! Such a record has no varint of more than two bytes, and a batch of one has a constant header but for its length, timestamps and
+//! checksum. The general encoder writes the same bytes with three times the instructions.
 
 use crate::batch::header::{
     BASE_TIMESTAMP_AT, BATCH_LENGTH_AT, CRC_AT, HEADER_LEN, LENGTH_EXCLUDES, MAGIC, MAGIC_AT, MAX_TIMESTAMP_AT,
     PRODUCER_ID_AT, RECORDS_COUNT_AT, crc_of, put_field,
 };
+use crate::batch::varint::zigzag;
 use crate::common::record::Record;
 use crate::common::types::Timestamp;
 
@@ -18,7 +19,7 @@ const OVERHEAD_MAX: usize = HEADER_LEN + 32;
 const ZEROS_LEN: usize = 3;
 
 /// The header of a batch with one record and no producer.
-const HEADER: [u8; HEADER_LEN] = {
+pub(super) const HEADER: [u8; HEADER_LEN] = {
     let mut header = [0; HEADER_LEN];
     header[MAGIC_AT] = MAGIC.cast_unsigned();
     // The producer ID, epoch and base sequence are -1.
@@ -52,50 +53,138 @@ impl<'a> ShortRecord<'a> {
         self.key.map_or(0, <[u8]>::len)
     }
 
+    /// Returns an upper bound on the length of a batch of this record alone.
+    #[inline(always)]
+    pub(super) fn len_max(self) -> usize {
+        OVERHEAD_MAX + self.key_len() + self.value.len()
+    }
+
     /// Encodes the record as a batch at the start of `buffer`, which grows if necessary, and returns that batch.
     #[inline(always)]
     pub(crate) fn encode(self, timestamp: Timestamp, buffer: &mut Vec<u8>) -> &mut [u8] {
-        let key_length = self.key.map_or(ShortVarint::NULL, |key| ShortVarint::of(key.len()));
-        let value_length = ShortVarint::of(self.value.len());
-        // The last byte is the count of headers.
-        let body_len = ZEROS_LEN + key_length.len + self.key_len() + value_length.len + self.value.len() + 1;
-        let length = ShortVarint::of(body_len);
-        let len = HEADER_LEN + length.len + body_len;
-        let needed = OVERHEAD_MAX + self.key_len() + self.value.len();
-        if buffer.len() < needed {
-            grow(buffer, needed);
-        }
-        let out = &mut buffer[..needed];
-
+        let out = room(buffer, self.len_max());
         out[..HEADER_LEN].copy_from_slice(&HEADER);
+        let len = self.put(out, HEADER_LEN, 0, 0).expect("the deltas are 0");
         put_field(out, BATCH_LENGTH_AT, ((len - LENGTH_EXCLUDES) as u32).to_be_bytes());
         put_field(out, BASE_TIMESTAMP_AT, timestamp.0.to_be_bytes());
         put_field(out, MAX_TIMESTAMP_AT, timestamp.0.to_be_bytes());
-
-        // Each of these stores may run on into the next field, which then overwrites it.
-        let key_length_at = length.len + ZEROS_LEN;
-        let prefix = u64::from(length.bytes) | u64::from(key_length.bytes) << (8 * key_length_at);
-        put_field(out, HEADER_LEN, prefix.to_le_bytes());
-        let mut at = HEADER_LEN + key_length_at + key_length.len;
-        if let Some(key) = self.key {
-            out[at..at + key.len()].copy_from_slice(key);
-            at += key.len();
-        }
-        put_field(out, at, value_length.bytes.to_le_bytes());
-        at += value_length.len;
         let batch = &mut out[..len];
-        batch[at..at + self.value.len()].copy_from_slice(self.value);
-        batch[len - 1] = 0;
-
         let crc = crc_of(batch);
         put_field(batch, CRC_AT, crc.to_be_bytes());
         batch
     }
+
+    /// Encodes the record from its key on, at the start of `buffer`, which grows if necessary.
+    #[inline(always)]
+    pub(crate) fn encode_body(self, buffer: &mut Vec<u8>) -> RecordBody<'_> {
+        let out = room(buffer, self.len_max());
+        let end = self.put_body(out, PREFIX_ROOM);
+        RecordBody(&mut out[..end])
+    }
+
+    /// Writes the record at position `at`, and returns the position after it. It can also change a few bytes after that. Returns
+    /// `None` if a delta needs more than two bytes.
+    #[inline(always)]
+    pub(super) fn put(self, out: &mut [u8], at: usize, timestamp_delta: i64, offset_delta: u32) -> Option<usize> {
+        let field_len = |field: &[u8]| ShortVarint::of(field.len()).len + field.len();
+        let body_len = self.key.map_or(ShortVarint::NULL.len, field_len) + field_len(self.value) + 1;
+        let prefix = Prefix::new(timestamp_delta, offset_delta, body_len)?;
+        put_field(out, at, prefix.bytes.to_le_bytes());
+        Some(self.put_body(out, at + prefix.len))
+    }
+
+    #[inline(always)]
+    fn put_body(self, out: &mut [u8], mut at: usize) -> usize {
+        // The store of a length may run on into the next field, which then overwrites it.
+        let value = ShortVarint::of(self.value.len());
+        match self.key {
+            Some(key) => {
+                let length = ShortVarint::of(key.len());
+                put_field(out, at, length.bytes.to_le_bytes());
+                at += length.len;
+                out[at..][..key.len()].copy_from_slice(key);
+                at += key.len();
+                put_field(out, at, value.bytes.to_le_bytes());
+            }
+            None => {
+                put_field(out, at, (u32::from(value.bytes) << 8 | u32::from(ShortVarint::NULL.bytes)).to_le_bytes());
+                at += ShortVarint::NULL.len;
+            }
+        }
+        at += value.len;
+        let (headers, bytes) = out[at..][..=self.value.len()].split_last_mut().expect("the range is not empty");
+        *headers = 0;
+        bytes.copy_from_slice(self.value);
+        at + self.value.len() + 1
+    }
 }
 
-#[cold]
-fn grow(buffer: &mut Vec<u8>, len: usize) {
-    buffer.resize(len.next_power_of_two(), 0);
+/// The fields of a record before its key: the length, the attributes and the two deltas.
+pub(super) struct Prefix {
+    /// The bytes in little-endian order.
+    pub(super) bytes: u64,
+    pub(super) len: usize,
+}
+
+impl Prefix {
+    /// Returns the prefix of a record that has `body_len` bytes from its key on, or `None` if a delta needs more than two bytes.
+    #[inline(always)]
+    pub(super) fn new(timestamp_delta: i64, offset_delta: u32, body_len: usize) -> Option<Self> {
+        if (timestamp_delta.cast_unsigned() | u64::from(offset_delta)) < 64 {
+            return Some(Self::of(timestamp_delta.cast_unsigned() << 1 | u64::from(offset_delta) << 9, 2, body_len));
+        }
+        let (timestamp, offset) = (ShortVarint::signed(timestamp_delta)?, ShortVarint::signed(offset_delta.into())?);
+        let deltas = u64::from(offset.bytes) << (8 * timestamp.len) | u64::from(timestamp.bytes);
+        Some(Self::of(deltas, timestamp.len + offset.len, body_len))
+    }
+
+    /// Puts the length and the attributes, which are 0, before the `len` bytes of `deltas`.
+    #[inline(always)]
+    fn of(deltas: u64, len: usize, body_len: usize) -> Self {
+        let length = ShortVarint::of(1 + len + body_len);
+        match length.len {
+            1 => Self { bytes: deltas << 16 | u64::from(length.bytes), len: len + 2 },
+            _ => Self { bytes: deltas << 24 | u64::from(length.bytes), len: len + 3 },
+        }
+    }
+}
+
+/// The room for a record's length, attributes and deltas, if it joins a batch that [grows](super::growing).
+pub(super) const PREFIX_ROOM: usize = size_of::<u64>();
+
+/// [`PREFIX_ROOM`] bytes, and then a record from its key on. That part is the same in every batch.
+pub(crate) struct RecordBody<'a>(pub(super) &'a mut [u8]);
+
+impl<'a> RecordBody<'a> {
+    /// Returns the body of the only record of `batch`, which has less than 8 KiB.
+    #[inline]
+    pub(crate) fn of_single(batch: &'a mut [u8]) -> Self {
+        let key_at = HEADER_LEN + 1 + usize::from(batch[HEADER_LEN] >> 7) + ZEROS_LEN;
+        Self(&mut batch[key_at - PREFIX_ROOM..])
+    }
+
+    /// Returns the length of a batch of this record alone.
+    #[inline(always)]
+    pub(crate) fn batch_len(&self) -> usize {
+        let body_len = ZEROS_LEN + self.0.len() - PREFIX_ROOM;
+        HEADER_LEN + 1 + usize::from(body_len >= 64) + body_len
+    }
+
+    /// Returns an upper bound on the length of the record in a batch that grows.
+    #[inline(always)]
+    pub(crate) fn len_max(&self) -> usize {
+        self.0.len()
+    }
+}
+
+/// Returns the first `len` bytes of `buffer`, which grows if necessary.
+#[inline(always)]
+fn room(buffer: &mut Vec<u8>, len: usize) -> &mut [u8] {
+    if buffer.len() < len {
+        std::hint::cold_path();
+        buffer.resize(len.next_power_of_two(), 0);
+    }
+    &mut buffer[..len]
 }
 
 /// A zigzag varint of one or two bytes.
@@ -113,8 +202,23 @@ impl ShortVarint {
     /// Encodes a number below 8,192.
     #[inline(always)]
     fn of(number: usize) -> Self {
-        let raw = 2 * number as u16;
-        if raw < 0x80 { Self { bytes: raw, len: 1 } } else { Self { bytes: (raw + (raw & !0x7F)) | 0x80, len: 2 } }
+        Self::from_zigzag(2 * number as u32)
+    }
+
+    /// Encodes a number from -8,192 to 8,191.
+    #[inline(always)]
+    fn signed(number: i64) -> Option<Self> {
+        let raw = zigzag(number);
+        (raw < 1 << 14).then(|| Self::from_zigzag(raw as u32))
+    }
+
+    #[inline(always)]
+    fn from_zigzag(raw: u32) -> Self {
+        if raw < 0x80 {
+            Self { bytes: raw as u16, len: 1 }
+        } else {
+            Self { bytes: (raw + (raw & !0x7F)) as u16 | 0x80, len: 2 }
+        }
     }
 }
 

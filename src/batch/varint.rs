@@ -10,7 +10,7 @@ pub(crate) const I32_LEN_MAX: usize = 5;
 pub(crate) const I64_LEN_MAX: usize = 10;
 
 #[inline]
-fn zigzag(value: i64) -> u64 {
+pub(super) fn zigzag(value: i64) -> u64 {
     ((value << 1) ^ (value >> 63)).cast_unsigned()
 }
 

@@ -98,7 +98,7 @@ impl<T> ChannelBuilder<T> {
 
     /// Makes the channel full once its backlog takes this many bytes, at least 2 MiB. By default, it is never full.
     ///
-    /// The backlog reaches from the oldest value without an ack to the newest, with about 100 bytes of headers for each. The
+    /// The backlog reaches from the oldest value without an ack to the newest, with up to 100 bytes of headers for each. The
     /// last value, or a segment's worth of a batch, can exceed the limit. Acked values count while another consumer group has yet to read them, because retention
     /// keeps them for it; [`Alert::QueueProblem`](crate::Alert::QueueProblem) names a group that fills the channel so.
     ///

@@ -11,7 +11,8 @@
 //!   [`Log::changes`](super::Log::changes).
 //! - **WINDOW-4** The writer's own state. Whatever else changes it closes the window.
 //!
-//! Permissions, quotas and the limits of a record are not decisions of the writer. Producers check them for every record.
+//! Permissions, quotas and the limits of a record are not decisions of the writer. Producers check them for every record. An
+//! [open frame](crate::storage::open_frame) outlasts the window, unless a change has ended that.
 
 use crate::common::types::Timestamp;
 
@@ -26,7 +27,7 @@ pub(super) struct AppendWindow {
     tick: Timestamp,
     /// The log's count of changes before the decisions were made.
     changes: u64,
-    /// The size of the batches that were appended inside the window.
+    /// The size of the batches, or of their records in open frames, that were appended inside the window.
     bytes: u64,
 }
 

@@ -252,7 +252,8 @@ impl Cursor {
 
     /// Returns the next batch that ends after the position and starts below `visible`, or `None` if there is none yet.
     ///
-    /// Batches are returned whole, so the first one may start before the position. In a compacted log, offsets may be
+    /// Batches are returned whole, so the first one may start before the position. The last may have grown beyond `visible`, but
+    /// only by records that were visible as soon as they were appended. In a compacted log, offsets may be
     /// missing before and inside a batch, and a batch may have no records.
     ///
     /// # Errors
@@ -336,6 +337,7 @@ impl Cursor {
             if self.next >= segment_end {
                 continue;
             }
+            segment.reach(position);
             let verified = self.read_ahead.verified(segment.map());
             let is_copied = !verified.contains(&position) && !self.frames.borrows(&segment, position);
             let frame = match is_copied {
@@ -364,6 +366,9 @@ impl Cursor {
                     self.place = Some((Arc::clone(&segment), end));
                     if offsets.end <= self.next {
                         continue;
+                    }
+                    if offsets.end > visible && segment.file().has_grown() {
+                        self.log.await_published(offsets.end);
                     }
                     self.next = offsets.end;
                     let is_compressed = header.compression() != Compression::None;
@@ -564,6 +569,11 @@ impl BatchCursor for Cursor {
     #[inline]
     fn pass(&mut self, following: &Following<'_>) {
         self.next = following.offsets.start;
+        if self.next > following.offsets.end
+            && self.place.as_ref().is_some_and(|(segment, _)| segment.file().has_grown())
+        {
+            self.log.await_published(self.next);
+        }
         self.place.iter_mut().for_each(|(_, position)| *position = following.next.position);
     }
 

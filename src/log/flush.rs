@@ -442,9 +442,19 @@ impl Flush {
         }
     }
 
+    /// Closes the open frame, so that the records appended so far never change again, and returns the offset after them.
+    pub(super) fn close_frames(&self, log: &Log) -> Offset {
+        let end = log.end();
+        let segment = self.state.lock().unsynced.iter().rfind(|segment| segment.base_offset() < end).cloned();
+        let closed = segment.and_then(|segment| segment.close_frame());
+        let end = closed.map_or(end, |closed| closed.max(end));
+        log.await_published(end);
+        end
+    }
+
     /// Fsyncs all records appended so far. Only the current group commit leader may call this.
     fn lead(&self, log: &Log) -> Result<()> {
-        let end = log.end();
+        let end = self.close_frames(log);
         let (segments, has_new_name) = {
             let mut state = self.state.lock();
             (state.unsynced.iter().cloned().collect::<Vec<_>>(), std::mem::take(&mut state.needs_dir_sync))

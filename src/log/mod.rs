@@ -95,7 +95,7 @@ use crate::platform::fs::Fs;
 use crate::platform::fs::cache::{FileCache, Pools};
 use crate::platform::runtime_thread::blocking;
 use crate::platform::sync::plain::Mutex;
-use crate::platform::sync::{AtomicBool, AtomicU64, Ordering};
+use crate::platform::sync::{AtomicBool, AtomicU64, Ordering, yield_now};
 use crate::platform::time::{Clock, ClockObserver, Deadline};
 use crate::platform::worker::Worker;
 use crate::ring::{Notify, Waiting};
@@ -261,6 +261,8 @@ pub(crate) struct Log {
     coming_end: AtomicU64,
     /// Notified between the stores of `coming_end` and `end`, under the append lock. It is only for silent markers.
     publishing: Arc<Notify>,
+    /// Whether the last append has left its frame open. It is only a hint for producers.
+    is_growing: AtomicBool,
     /// Whether the latest batch was small enough to gain from the shared log.
     has_small_batches: AtomicBool,
     /// Whether the writer is allocating space for an output of a committed atomic batch, beyond the disk budget.
@@ -335,6 +337,7 @@ impl Log {
             end: AtomicU64::new(recovered.end_offset),
             coming_end: AtomicU64::new(recovered.end_offset),
             publishing: Arc::new(Notify::asymmetric()),
+            is_growing: AtomicBool::new(false),
             has_small_batches: AtomicBool::new(false),
             is_overdrawing: AtomicBool::new(false),
             signal: spec.workers.activity.as_ref().map(|file| AppendSignal::new(file, &spec.partition, &spec.clock)),
@@ -535,7 +538,7 @@ impl Log {
     /// Returns whether a batch with these `acks` stays hidden until its fsync. A replica has only committed batches, and a log in
     /// memory has nothing that an fsync could save.
     #[inline(always)]
-    fn holds_for(&self, acks: Acks) -> bool {
+    pub(crate) fn holds_for(&self, acks: Acks) -> bool {
         acks != Acks::Appended && self.spec.workers.acks_by_fsync
     }
 
@@ -891,6 +894,28 @@ impl Log {
         self.end.store(end, Ordering::Release);
         if let Some(signal) = &self.signal {
             signal.appended(end, now);
+        }
+    }
+
+    /// Returns whether a single record is likely to join an open frame.
+    #[inline(always)]
+    pub(crate) fn is_growing(&self) -> bool {
+        self.is_growing.load(Ordering::Relaxed) // Relaxed: a hint.
+    }
+
+    #[inline(always)]
+    fn note_growth(&self, is_growing: bool) {
+        // A store would take the cache line from the readers.
+        if self.is_growing() != is_growing {
+            self.is_growing.store(is_growing, Ordering::Relaxed); // Relaxed: a hint.
+        }
+    }
+
+    /// Waits until the log ends at or after `end`, where a frame ends that has been stored. Its writer is about to publish that.
+    #[inline]
+    fn await_published(&self, end: Offset) {
+        while self.end() < end {
+            yield_now();
         }
     }
 

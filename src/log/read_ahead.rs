@@ -20,6 +20,7 @@ use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
 use crate::storage::frame::{ALIGN, FrameLocation, HEAD_LEN, Head, Kind, claims_batch};
 use crate::storage::mmap::{Map, prefetch};
+use crate::storage::open_frame;
 
 /// The number of bytes that are mapped or unmapped at a time. It is a multiple of every page size, and what one page table
 /// covers on x86-64.
@@ -234,7 +235,7 @@ impl Verification {
         );
         let mut progress = self.progress.lock();
         progress.verified.push_back(VerifiedFrames { bytes: start..end, expires });
-        progress.unfinished = Some(end.min(step.end)..step.end);
+        progress.unfinished = (stop != Stop::Open).then_some(end.min(step.end)..step.end);
         progress.has_stopped = stop == Stop::Invalid;
     }
 
@@ -253,6 +254,8 @@ impl Verification {
 enum Stop {
     /// It does not end within the bytes.
     Incomplete,
+    /// It is open, so only a copy can be verified.
+    Open,
     /// It is a pad, or corrupt.
     Invalid,
 }
@@ -267,7 +270,9 @@ fn intact_end(place: FrameLocation, bytes: &[u8]) -> Result<u64, Stop> {
         prefetch(&head[0], PREFETCH_AHEAD + more);
     }
     // Passing the head through a `Result` would store it in pieces, and stall the load that follows.
-    let Some(head @ Head { kind: Kind::Batch, .. }) = Head::read(place, *head) else { return Err(Stop::Invalid) };
+    let Some(head @ Head { kind: Kind::Batch, .. }) = Head::read(place, *head) else {
+        return Err(if open_frame::claimed_len(head).is_some() { Stop::Open } else { Stop::Invalid });
+    };
     let Some(batch) = rest.get(..head.len as usize) else { return Err(Stop::Incomplete) };
     if head.has_checksums_of(place, batch) { Ok(head.end(place.position)) } else { Err(Stop::Invalid) }
 }

@@ -114,6 +114,7 @@ impl Log {
             let offsets = segment.base_offset()..segment.end_offset();
             return Ok(offsets.end - offsets.start - self.losses.count_within(offsets));
         }
+        segment.file().close_frame();
         let mut position = FIRST_FRAME;
         let mut records = 0;
         let mut reader = FrameReader::default();

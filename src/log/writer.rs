@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use crate::batch;
 use crate::batch::header::LEADER_EPOCH_AT;
+use crate::batch::single::RecordBody;
 use crate::common::config::{Acks, PAGE, SEGMENT_BYTES_MIN};
 use crate::common::error::{Error, Result, is_full, is_not_started};
 use crate::common::types::{LeaderEpoch, Offset, Timestamp};
@@ -71,6 +72,8 @@ pub(crate) struct LogWriter {
     records_unflushed: u64,
     workload: Workload,
     window: AppendWindow,
+    /// The log's count of changes at the last full append.
+    frame_changes: u64,
     /// The batch size below which the shared log gains on the active segment's file system.
     shared_batch_bytes: usize,
     staging: Option<Box<Staging>>,
@@ -85,6 +88,15 @@ pub(crate) struct EncodedBatch<'a> {
     pub(crate) count: u32,
     /// The largest record timestamp in the batch.
     pub(crate) max_timestamp: Timestamp,
+}
+
+/// Whether a batch is stored as it is.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Framing {
+    Own,
+    /// The batch is one record from a local producer, which does not wait for an fsync. The record may join an
+    /// [open frame](crate::storage::open_frame).
+    Shared,
 }
 
 impl LogWriter {
@@ -108,6 +120,7 @@ impl LogWriter {
             records_unflushed: 0,
             workload,
             window: AppendWindow::default(),
+            frame_changes: 0,
             shared_batch_bytes: SHARED_BATCH_BYTES,
             staging: None,
         }
@@ -120,7 +133,7 @@ impl LogWriter {
     #[cfg_attr(not(feature = "network"), allow(dead_code, reason = "only a cluster appends without acks"))]
     #[cfg(feature = "broker")]
     pub(crate) fn append(&mut self, appending: EncodedBatch<'_>) -> Result<Offset> {
-        self.append_with(appending, Acks::Appended)
+        self.append_with(appending, Acks::Appended, Framing::Own)
     }
 
     /// Appends a batch and returns its first offset. When this returns the batch is in the page cache. Consumers see it once
@@ -129,10 +142,14 @@ impl LogWriter {
     /// # Errors
     /// [`Error::StorageFull`] and [`Error::Io`]: nothing was appended, and a later append may succeed.
     /// [`Error::Fenced`]: this or an earlier write failed, and no later one will succeed.
-    pub(crate) fn append_with(&mut self, appending: EncodedBatch<'_>, acks: Acks) -> Result<Offset> {
+    pub(crate) fn append_with(&mut self, appending: EncodedBatch<'_>, acks: Acks, framing: Framing) -> Result<Offset> {
         let EncodedBatch { bytes, count, max_timestamp } = appending;
-        self.close_window();
         let changes = self.log.changes();
+        if changes != std::mem::replace(&mut self.frame_changes, changes) {
+            // Producers rely on an open frame for the settings under which it was opened.
+            self.current.iter_mut().for_each(SegmentWriter::stop_growing);
+        }
+        self.close_window();
         self.check_writable()?;
         let now = self.log.spec.clock.now();
         if self.is_old(now) {
@@ -153,10 +170,12 @@ impl LogWriter {
             is_staged = self.is_staged(bytes)?;
         }
         self.make_room_or_free_space(bytes.len())?;
+        self.current.iter_mut().for_each(|current| current.check_guard(now));
+        self.records_times = self.records_times || needs_append_time(&self.log.spec, bytes, max_timestamp, now);
+        let shared_end =
+            if framing == Framing::Shared && pace == WritePattern::Stream { self.window_end(now) } else { 0 };
         let Self { log, current, staging, .. } = self;
         let current = current.as_mut().expect("`make_room` provides an active segment");
-        current.check_guard(now);
-        self.records_times = self.records_times || needs_append_time(&log.spec, bytes, max_timestamp, now);
         if self.records_times {
             log.segments.append_times().record(current.segment().base_offset()..span.end_offset, now);
         }
@@ -164,9 +183,15 @@ impl LogWriter {
             // The records must stay, so only the head of a failed write is undone.
             current.append_head(bytes, span).map_err(|error| write_failed(log, current, 0, error))?;
             staging.waiting.pop_front();
-        } else if let Err(error) = current.append(bytes, span, pace, log.flush.uses_shared_log()) {
-            return Err(write_failed(log, current, bytes.len(), error));
+        } else {
+            let has_joined = frame::end_of(current.position(), bytes.len() as u64) <= shared_end
+                && current.is_permitted()
+                && current.try_share(bytes, span, now, log.settings().max_message_bytes());
+            if !has_joined && let Err(error) = current.append(bytes, span, pace, log.flush.uses_shared_log()) {
+                return Err(write_failed(log, current, bytes.len(), error));
+            }
         }
+        log.note_growth(current.is_growing());
         match pace {
             WritePattern::Stream if current.wants_pages(bytes.len(), self.workload.pages_ahead()) => log.prepare_soon(),
             // A deterministic simulation has no use for the zeros, and would only have more operations to explore.
@@ -199,28 +224,59 @@ impl LogWriter {
         batch: &mut EncodedBatch<'_>,
         now: Timestamp,
         acks: Acks,
+        framing: Framing,
     ) -> Option<Offset> {
         let Self { log, current, window, .. } = self;
         let current = current.as_mut()?;
-        let len = batch.bytes.len();
-        if !window.admits(frame::end_of(current.position(), len as u64), now, log.changes())
-            || batch.max_timestamp != now && needs_append_time(&log.spec, batch.bytes, batch.max_timestamp, now)
-            // A tick of a manual clock can outlast the lease of the directory.
-            || log.spec.clock.is_manual() && !current.is_permitted()
-        {
+        let (position, len) = (current.position(), batch.bytes.len());
+        if !is_in_window(
+            log,
+            current,
+            window,
+            frame::end_of(position, len as u64),
+            batch.bytes,
+            batch.max_timestamp,
+            now,
+        ) {
             return None;
         }
         let base_offset = self.end;
         let end_offset = base_offset + u64::from(batch.count);
+        let span = Span { base_offset, end_offset, max_timestamp: batch.max_timestamp };
         batch::patch(batch.bytes, base_offset, log.spec.leader_epoch);
-        if !current.try_store(batch.bytes, Span { base_offset, end_offset, max_timestamp: batch.max_timestamp }, now) {
+        let is_stored = framing == Framing::Shared
+            && current.try_share(batch.bytes, span, now, log.settings().max_message_bytes())
+            || current.try_store(batch.bytes, span, now);
+        if !is_stored {
             return None;
         }
-        window.record(len);
+        log.note_growth(current.is_growing());
+        window.record(len.min((current.position() - position) as usize));
         self.records_unflushed += u64::from(batch.count);
         self.publish(end_offset, len, now, acks);
         self.log.schedule_flush();
         Some(base_offset)
+    }
+
+    /// Adds a record that waits for no fsync to the open frame, if that is inside the window and can take it. Returns `None`, and
+    /// has appended nothing, otherwise.
+    #[inline(always)]
+    pub(crate) fn grow_in_window(&mut self, body: RecordBody<'_>, now: Timestamp) -> Option<Offset> {
+        let Self { log, current, window, .. } = self;
+        let current = current.as_mut()?;
+        let position = current.position();
+        if !is_in_window(log, current, window, position + body.len_max() as u64 + frame::ALIGN, &[], now, now)
+            || !current.try_grow(body, now, now)
+        {
+            return None;
+        }
+        window.record((current.position() - position) as usize);
+        self.records_unflushed += 1;
+        let offset = self.end;
+        self.end += 1;
+        log.publish(offset + 1, now);
+        log.schedule_flush();
+        Some(offset)
     }
 
     /// Returns the byte position up to which a stream of batches needs no decision, or 0 if each of them needs one.
@@ -522,7 +578,8 @@ impl LogWriter {
         let mut spare = log.segments.take_preallocated(log, bytes, allocate)?;
         let generation = fs.random();
         let base_offset = self.end;
-        let header = Header { generation, base_offset, bytes, owner: *owner, compacted: None };
+        let header =
+            Header { generation, base_offset, bytes, owner: *owner, allows_open_frames: true, compacted: None };
         let failed = |e| log.space_error("create a segment in", &log.spec.dir, e, bytes);
         // An empty segment that is too small for the batch has the new one's name, so it is replaced and not sealed. The
         // recovery point may already be in it: the new header must be durable before the rename.
@@ -605,6 +662,23 @@ impl LogWriter {
             self.log.schedule_flush();
         }
     }
+}
+
+/// Returns whether an append that ends at byte `end` needs no decision. `batch` may be empty for a record from a local producer.
+#[inline(always)]
+fn is_in_window(
+    log: &Log,
+    current: &SegmentWriter,
+    window: &AppendWindow,
+    end: u64,
+    batch: &[u8],
+    max_timestamp: Timestamp,
+    now: Timestamp,
+) -> bool {
+    window.admits(end, now, log.changes())
+        && (max_timestamp == now || !needs_append_time(&log.spec, batch, max_timestamp, now))
+        // A tick of a manual clock can outlast the lease of the directory.
+        && (!log.spec.clock.is_manual() || current.is_permitted())
 }
 
 /// Handles a failed write of a batch of `len` bytes. On a file system where allocation reserves no blocks, a full disk

@@ -10,8 +10,10 @@
 const COVERED_LEN: usize = 45;
 
 /// The polynomial of CRC-32C without its highest term, with the bits reversed.
-#[cfg(target_arch = "x86_64")]
 const CASTAGNOLI: u32 = 0x82F6_3B78;
+
+/// The polynomial 1, with the bits reversed.
+const ONE: u32 = 1 << 31;
 
 /// Calls `work` in a context where the checksums of this module can be inlined into it. In a loop, the processor then
 /// overlaps one input's chain of dependent instructions with the next one's. `work` must be `#[inline(always)]`.
@@ -28,26 +30,37 @@ pub(crate) fn accelerated<R>(work: impl FnOnce() -> R) -> R {
 /// Returns the CRC-32C of `bytes`.
 #[inline(always)]
 pub(crate) fn crc32c(bytes: &[u8]) -> u32 {
+    crc32c_append(0, bytes)
+}
+
+/// Returns the CRC-32C of some bytes whose own is `crc`, followed by `bytes`.
+#[inline(always)]
+pub(crate) fn crc32c_append(crc: u32, bytes: &[u8]) -> u32 {
     #[cfg(all(target_arch = "x86_64", not(miri)))]
     if bytes.len() >= 8 && x86::is_available() {
         // SAFETY: the processor has the features.
-        return unsafe { x86::crc32c(bytes) };
+        return unsafe { x86::crc32c_append(crc, bytes) };
     }
-    crc32c_anywhere(bytes)
+    crc32c_anywhere(crc, bytes)
 }
 
 #[cfg(not(target_arch = "x86_64"))]
 #[inline(always)]
-fn crc32c_anywhere(bytes: &[u8]) -> u32 {
-    // Avoid `checksum(Crc32Iscsi, …)`, which looks up the algorithm on each call.
-    crc_fast::crc32_iscsi(bytes)
+fn crc32c_anywhere(crc: u32, bytes: &[u8]) -> u32 {
+    // A digest looks up the algorithm on each call.
+    if crc == 0 {
+        return crc_fast::crc32_iscsi(bytes);
+    }
+    let mut digest = crc_fast::Digest::new_with_init_state(crc_fast::CrcAlgorithm::Crc32Iscsi, (!crc).into());
+    digest.update(bytes);
+    digest.finalize() as u32
 }
 
 /// Returns the CRC-32C by table lookups, eight bytes at a time. Besides processors from before 2010, virtual machines with
 /// a generic processor model, such as QEMU's `qemu64`, lack the instructions.
 #[cfg(target_arch = "x86_64")]
 #[inline(never)]
-fn crc32c_anywhere(bytes: &[u8]) -> u32 {
+fn crc32c_anywhere(crc: u32, bytes: &[u8]) -> u32 {
     /// `TABLES[n][byte]` is the state after `byte` and `n` zero bytes.
     static TABLES: [[u32; 256]; 8] = {
         let (mut tables, mut at) = ([[0; 256]; 8], 0);
@@ -59,15 +72,34 @@ fn crc32c_anywhere(bytes: &[u8]) -> u32 {
         tables
     };
     let (words, rest) = bytes.as_chunks::<8>();
-    let state = words.iter().fold(u32::MAX, |state, word| {
+    let state = words.iter().fold(!crc, |state, word| {
         let word = (u64::from_le_bytes(*word) ^ u64::from(state)).to_be_bytes();
         TABLES.iter().zip(word).fold(0, |sum, (table, byte)| sum ^ table[usize::from(byte)])
     });
     !rest.iter().fold(state, |state, byte| (state >> 8) ^ TABLES[0][usize::from(state as u8 ^ byte)])
 }
 
+/// Returns by which bits two CRC-32Cs differ after the same `len` bytes, if they differed by `difference` before them.
+///
+/// # Panics
+/// If `len` exceeds 8 KiB.
+pub(crate) fn crc32c_shift(difference: u32, len: usize) -> u32 {
+    const STEP: usize = 64;
+    /// `POWERS[n]` is x to the power of the bits in `n` steps.
+    static POWERS: [u32; 129] = {
+        let (mut powers, mut at) = ([ONE; 129], 1);
+        while at < powers.len() {
+            powers[at] = times_power_of_x(powers[at - 1], 8 * STEP, CASTAGNOLI);
+            at += 1;
+        }
+        powers
+    };
+    let factor = !crc32c_append(!difference, &[0; STEP][..len % STEP]);
+    let power = POWERS[len / STEP];
+    (0..32).fold(0, |product, bit| times_power_of_x(product, 1, CASTAGNOLI) ^ ((power >> bit & 1) * factor))
+}
+
 /// Multiplies `value` by x to the power of `exponent`, modulo `polynomial`. All have their bits reversed.
-#[cfg(target_arch = "x86_64")]
 const fn times_power_of_x(mut value: u32, mut exponent: usize, polynomial: u32) -> u32 {
     while exponent > 0 {
         (value, exponent) = ((value >> 1) ^ ((value & 1) * polynomial), exponent - 1);
@@ -98,8 +130,11 @@ mod x86 {
         _mm_cvtsi128_si64, _mm_prefetch, _mm_set_epi64x, _mm_srli_si128, _mm_xor_si128,
     };
 
-    use super::{CASTAGNOLI, COVERED_LEN, times_power_of_x};
+    use super::{CASTAGNOLI, COVERED_LEN, ONE, times_power_of_x};
     use crate::platform::sync::{Ordering, StaticFlag};
+
+    /// The number of words up to which one chain of instructions is the fastest.
+    const CHAIN_WORDS_MAX: usize = 15;
 
     /// The number of words up to which [`add_few_words`] is faster than [`add_many_words`].
     const SHORT_WORDS_MAX: usize = 32;
@@ -109,9 +144,6 @@ mod x86 {
 
     /// The most steps of 32 bytes that each of the three chains takes before they are combined.
     const STEPS_MAX: usize = 32;
-
-    /// The polynomial 1, with the bits reversed.
-    const ONE: u32 = 1 << 31;
 
     /// The polynomial of CRC-32 without its highest term, with the bits reversed.
     const POLYNOMIAL: u32 = 0xEDB8_8320;
@@ -143,20 +175,36 @@ mod x86 {
         work()
     }
 
-    /// Returns the CRC-32C of at least 8 bytes.
+    /// Continues a CRC-32C over at least 8 bytes.
     #[inline]
     #[target_feature(enable = "sse4.2,pclmulqdq")]
-    pub(super) fn crc32c(bytes: &[u8]) -> u32 {
-        const INITIAL: u64 = 0xFFFF_FFFF;
+    pub(super) fn crc32c_append(crc: u32, bytes: &[u8]) -> u32 {
+        let initial = u64::from(!crc);
         let first = bytes.first_chunk().map_or(0, |first| u64::from_le_bytes(*first));
         let (odd, words) = bytes.as_rchunks::<8>();
         // Leading zeros leave a state of zero unchanged, so the odd bytes are padded to a word. The part of the initial
         // state that they do not use up carries over.
         let bits = 8 * odd.len() as u32;
-        let state = _mm_crc32_u64(0, (first ^ INITIAL) << 1 << (63 - bits)) ^ (INITIAL >> bits);
-        let state =
-            if words.len() <= SHORT_WORDS_MAX { add_few_words(state, words) } else { add_many_words(state, words) };
+        let state = _mm_crc32_u64(0, (first ^ initial) << 1 << (63 - bits)) ^ (initial >> bits);
+        let state = match words.len() {
+            len if len <= CHAIN_WORDS_MAX => add_words_unrolled(state, words),
+            len if len <= SHORT_WORDS_MAX => add_few_words(state, words),
+            _ => add_many_words(state, words),
+        };
         !state as u32
+    }
+
+    /// Does what [`add_words`] does for at most [`CHAIN_WORDS_MAX`] words, without a loop.
+    #[inline]
+    #[target_feature(enable = "sse4.2")]
+    fn add_words_unrolled(mut state: u64, mut words: &[[u8; 8]]) -> u64 {
+        for count in [8, 4, 2, 1] {
+            if let Some((first, rest)) = words.split_at_checked(count) {
+                state = first.iter().fold(state, |state, word| _mm_crc32_u64(state, u64::from_le_bytes(*word)));
+                words = rest;
+            }
+        }
+        state
     }
 
     /// Does what [`add_words`] does, with three chains as in [`add_many_words`] if there are enough words. Two of them have a
@@ -301,7 +349,11 @@ mod tests {
         for len in (0..6_400).step_by(7).chain([65_536, 1_000_003]) {
             let input = &bytes[len % 5..][..len];
             let expected = crc_fast::crc32_iscsi(input);
-            assert_eq!((crc32c(input), crc32c_anywhere(input)), (expected, expected), "{len} bytes");
+            assert_eq!((crc32c(input), crc32c_anywhere(0, input)), (expected, expected), "{len} bytes");
+            let (first, rest) = input.split_at(len % 200 % (len + 1));
+            let start = crc32c(first);
+            assert_eq!((crc32c_append(start, rest), crc32c_anywhere(start, rest)), (expected, expected), "{len} bytes");
+            assert!(rest.len() > 8192 || crc32c_shift(start, rest.len()) == expected ^ crc32c(rest), "{len} bytes");
         }
     }
 

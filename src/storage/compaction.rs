@@ -387,7 +387,14 @@ impl Output {
             _ => {}
         }
         let file = fs.create(&path)?;
-        let header = Header { generation: fs.random(), base_offset, bytes: 0, owner, compacted: None };
+        let header = Header {
+            generation: fs.random(),
+            base_offset,
+            bytes: 0,
+            owner,
+            allows_open_frames: false,
+            compacted: None,
+        };
         let state =
             State { index: Index::default(), position: FIRST_FRAME, tombstones_go: NEVER, has_producers: false };
         Ok(Self { path, file, header, buffer: Vec::new(), written: FIRST_FRAME, unsynced: 0, state })

@@ -10,7 +10,7 @@
 //! A frame is valid if and only if (1) its tag matches the segment's generation and the frame's position, (2) its CRC
 //! matches, (3) its kind is known and it ends inside the segment, and (4) for a batch, the length equals the batch's
 //! own length and the batch's CRC-32C matches. Because of the tag, a reused file needs no zeroing. Because the CRC
-//! covers the position, a misplaced frame is never accepted.
+//! covers the position, a misplaced frame is never accepted. An [open frame](super::open_frame) is valid here once it is closed.
 
 use std::ops::Range;
 
@@ -21,6 +21,8 @@ use crate::platform::crc::crc32_of_words;
 pub(crate) const HEAD_LEN: u64 = 16;
 /// The alignment of frames in bytes (format rule F-8).
 pub(crate) const ALIGN: u64 = 8;
+/// The sector size in bytes: the unit in which a disk writes data, or loses it in a power failure.
+pub(super) const SECTOR: u64 = 512;
 /// The byte position of the CRC within a frame's 16-byte head (format rule F-8).
 pub(crate) const CRC_AT: usize = 8;
 /// The number of leading batch bytes that the frame CRC covers. The batch's own CRC-32C covers the rest (format rule

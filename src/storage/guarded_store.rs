@@ -87,7 +87,12 @@ mod guarded {
     /// Returns whether a fault would reach the handler, according to this thread's last [`check_signal_mask`].
     #[inline(always)]
     pub(in crate::storage) fn is_guarded() -> bool {
-        IS_ALLOWED.get().unwrap_or_else(allows_bus_error)
+        IS_ALLOWED.get() == Some(true) || is_allowed_unchecked()
+    }
+
+    #[cold]
+    fn is_allowed_unchecked() -> bool {
+        IS_ALLOWED.get().is_none() && allows_bus_error()
     }
 
     /// Stores `value` in `word`, with at least release ordering. An unguarded thread only changes the word.
@@ -122,19 +127,20 @@ mod guarded {
         let _ = wake_op(word, Flags::PRIVATE, 0, 0, word, WakeOp::Add, WakeOpCmp::Eq, STEP, 0);
     }
 
-    /// Copies `len` bytes from `payload` to `to + 16`, stores `tail` at `to + 8`, and last of all stores `word` at `to`.
+    /// Copies `len` bytes from `payload` to `to`, stores `tail` at `head + 8`, and last of all stores `word` at `head`.
     /// Returns `false` if a page is inaccessible, and has then not stored `word`.
     ///
     /// # Safety
-    /// `len` is at least [`PAYLOAD_MIN`](super::PAYLOAD_MIN), and `payload` is valid for reads of that many bytes. `to` is
-    /// aligned to 8 bytes and valid for writes of `16 + len` bytes, which no other thread accesses.
+    /// `len` is at least [`PAYLOAD_MIN`](super::PAYLOAD_MIN), and `payload` is valid for reads of that many bytes. `head` is
+    /// aligned to 8 bytes and valid for writes of 16 bytes, and `to` for `len` bytes. No other thread accesses them.
     #[unsafe(naked)]
     pub(in crate::storage) unsafe extern "C" fn store_frame(
-        to: *mut u8,
+        head: *mut u8,
         payload: *const u8,
         len: usize,
         tail: u64,
         word: u64,
+        to: *mut u8,
     ) -> bool {
         // It uses no stack, so the handler can move it from any instruction to the last two. On x86-64, other processors
         // see stores in program order.
@@ -145,12 +151,12 @@ mod guarded {
             "xor eax, eax",
             "3:",
             "movups xmm0, [rsi + rax]",
-            "movups [rdi + rax + 16], xmm0",
+            "movups [r9 + rax], xmm0",
             "add rax, 16",
             "cmp rax, rdx",
             "jb 3b",
             "movups xmm0, [rsi + rdx]",
-            "movups [rdi + rdx + 16], xmm0",
+            "movups [r9 + rdx], xmm0",
             "mov [rdi + 8], rcx",
             "mov [rdi], r8",
             "mov eax, 1",
@@ -164,16 +170,15 @@ mod guarded {
         std::arch::naked_asm!(
             "2:",
             "sub x2, x2, #16",
-            "mov x5, #0",
-            "add x6, x0, #16",
+            "mov x6, #0",
             "3:",
-            "ldr q0, [x1, x5]",
-            "str q0, [x6, x5]",
-            "add x5, x5, #16",
-            "cmp x5, x2",
+            "ldr q0, [x1, x6]",
+            "str q0, [x5, x6]",
+            "add x6, x6, #16",
+            "cmp x6, x2",
             "b.lo 3b",
             "ldr q0, [x1, x2]",
-            "str q0, [x6, x2]",
+            "str q0, [x5, x2]",
             "str x3, [x0, #8]",
             "stlr x4, [x0]",
             "mov w0, #1",
@@ -341,25 +346,26 @@ mod plain {
         word.fetch_add(1, Ordering::Release);
     }
 
-    /// Copies `len` bytes from `payload` to `to + 16`, stores `tail` at `to + 8`, and last of all stores `word` at `to`.
+    /// Copies `len` bytes from `payload` to `to`, stores `tail` at `head + 8`, and last of all stores `word` at `head`.
     ///
     /// # Safety
-    /// `payload` is valid for reads of `len` bytes. `to` is aligned to 8 bytes and valid for writes of `16 + len` bytes,
-    /// which no other thread accesses.
+    /// `payload` is valid for reads of `len` bytes. `head` is aligned to 8 bytes and valid for writes of 16 bytes, and `to`
+    /// for `len` bytes. No other thread accesses them.
     #[inline]
     pub(in crate::storage) unsafe fn store_frame(
-        to: *mut u8,
+        head: *mut u8,
         payload: *const u8,
         len: usize,
         tail: u64,
         word: u64,
+        to: *mut u8,
     ) -> bool {
         // SAFETY: the caller guarantees both ranges.
-        unsafe { to.wrapping_add(16).copy_from_nonoverlapping(payload, len) };
+        unsafe { to.copy_from_nonoverlapping(payload, len) };
         // SAFETY: the word is aligned and within the range.
-        unsafe { to.wrapping_add(8).cast::<u64>().write(tail) };
+        unsafe { head.wrapping_add(8).cast::<u64>().write(tail) };
         // SAFETY: so is this one.
-        let first = unsafe { AtomicU64::from_ptr(to.cast()) };
+        let first = unsafe { AtomicU64::from_ptr(head.cast()) };
         // Release: pairs with the Acquire fence in `Map::load` of a following process.
         first.store(word, Ordering::Release);
         true

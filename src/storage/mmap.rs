@@ -273,6 +273,16 @@ impl Map {
         Ok(())
     }
 
+    /// Starts to read the pages of a range that are not in the page cache, and no others. This is a hint, so errors are ignored.
+    pub(crate) fn request(&self, range: Range<u64>) {
+        #[cfg(target_os = "linux")]
+        if let Region::Mapped(map) = &self.region {
+            let _ =
+                map.advise_range(memmap2::Advice::WillNeed, range.start as usize, (range.end - range.start) as usize);
+        }
+        let _ = range;
+    }
+
     /// Returns the length in bytes.
     pub(crate) fn len(&self) -> u64 {
         self.len
@@ -371,7 +381,32 @@ impl MapWriter {
     #[inline(always)]
     #[must_use]
     pub(crate) fn store_frame(&mut self, at: u64, head: [u8; HEAD_LEN as usize], payload: &[u8]) -> bool {
-        self.check(at, head.len() + payload.len());
+        self.store(at, head, 0, payload)
+    }
+
+    /// Adds `bytes` to the `len` bytes of payload of the frame at `at`, and replaces its head, as [`store_frame`](Self::store_frame)
+    /// does. It may also store zeros in the 16 bytes after the old payload.
+    #[inline(always)]
+    #[must_use]
+    pub(crate) fn extend_frame(&mut self, at: u64, head: [u8; HEAD_LEN as usize], len: usize, bytes: &[u8]) -> bool {
+        if bytes.len() < PAYLOAD_MIN {
+            self.store_padded(at, head, len, bytes)
+        } else {
+            self.store(at, head, len, bytes)
+        }
+    }
+
+    #[inline(never)]
+    fn store_padded(&mut self, at: u64, head: [u8; HEAD_LEN as usize], skip: usize, bytes: &[u8]) -> bool {
+        let mut padded = [0; PAYLOAD_MIN];
+        padded[..bytes.len()].copy_from_slice(bytes);
+        self.store(at, head, skip, &padded)
+    }
+
+    /// Stores `payload` after the first `skip` bytes of the payload of the frame at `at`, and then its `head`.
+    #[inline(always)]
+    fn store(&mut self, at: u64, head: [u8; HEAD_LEN as usize], skip: usize, payload: &[u8]) -> bool {
+        self.check(at, skip.saturating_add(head.len() + payload.len()));
         if !at.is_multiple_of(8) || payload.len() < PAYLOAD_MIN {
             self.out_of_bounds(at, payload.len());
         }
@@ -384,23 +419,24 @@ impl MapWriter {
                 }
                 self.is_ready_file = true;
             }
-            _ => return self.store_atomically(at, head, payload),
+            _ => return self.store_atomically(at, head, skip, payload),
         }
         let [word, tail]: [u64; 2] = bytemuck::cast(head);
         // SAFETY: `check` has shown that `at` lies within the region (MMAP-1).
-        let to = unsafe { self.map.base.add(at as usize) };
+        let frame = unsafe { self.map.base.add(at as usize) };
+        let to = frame.wrapping_add(head.len() + skip);
         // SAFETY: the region (pages or u64s) is aligned to 8 bytes, and so is `at`. The range is above `committed`, so it
         // is not borrowed (MMAP-3) and no other writer exists (MMAP-2). `payload` is a borrow and cannot overlap it.
-        unsafe { guarded_store::store_frame(to, payload.as_ptr(), payload.len(), tail, word) }
+        unsafe { guarded_store::store_frame(frame, payload.as_ptr(), payload.len(), tail, word, to) }
     }
 
     /// Stores a frame into a simulated file. Returns `false` for any other.
     #[cold]
-    fn store_atomically(&self, at: u64, head: [u8; HEAD_LEN as usize], payload: &[u8]) -> bool {
+    fn store_atomically(&self, at: u64, head: [u8; HEAD_LEN as usize], skip: usize, payload: &[u8]) -> bool {
         let (Region::Memory(words, _), Origin::Simulated(_)) = (&self.map.region, &self.map.origin) else {
             return false;
         };
-        copy_in(words, at + HEAD_LEN, payload);
+        copy_in(words, at + HEAD_LEN + skip as u64, payload);
         copy_in(words, at + 8, &head[8..]);
         // Release: pairs with the Acquire fence in `Map::load`.
         std::sync::atomic::fence(Ordering::Release);
@@ -408,13 +444,24 @@ impl MapWriter {
         true
     }
 
-    /// Asks the processor to load the 256 bytes from position `at`, which are about to be overwritten. This is a hint,
+    /// Asks the processor to load the 192 bytes from position `at`, which are about to be overwritten. This is a hint,
     /// which has no effect on pages that are not mapped.
     #[inline]
     pub(crate) fn prefetch(&self, at: u64) {
         let first = self.map.base.wrapping_add(at as usize);
-        prefetch_at(first);
-        prefetch_at(first.wrapping_add(128));
+        // Another core has zeroed these lines, so loading them only for reading would leave each store to wait for them.
+        #[cfg(all(target_arch = "x86_64", not(miri)))]
+        // SAFETY: a prefetch never faults and changes nothing. Processors that lack this one ignore it.
+        unsafe {
+            std::arch::asm!(
+                "prefetchw [{0}]",
+                "prefetchw [{0} + 64]",
+                "prefetchw [{0} + 128]",
+                in(reg) first,
+                options(nostack, preserves_flags, readonly),
+            );
+        }
+        let _ = first;
     }
 
     /// Advances the committed position to `end`. The bytes below it become readable and must never change again.

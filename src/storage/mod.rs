@@ -11,6 +11,7 @@
 //! - **The map is written only on the file systems that `platform::fs::file_system` names.** A store raises SIGBUS on a
 //!   failing disk, and on XFS and btrfs also on a full one. `guarded_store` turns that store into a `pwrite`, which returns
 //!   the error.
+//! - **Single records share an [open frame](open_frame)**, which readers in this process close instead of reading it.
 //! - **A torn tail is cleared by zeroing**, not by a new generation, because the tags of all earlier frames depend on
 //!   the generation.
 //! - **Followers borrow from the map only below the recovery point.** Above it, they copy a frame and then check it.
@@ -21,6 +22,7 @@ pub(crate) mod file_name;
 pub(crate) mod frame;
 pub(crate) mod guarded_store;
 pub(crate) mod mmap;
+pub(crate) mod open_frame;
 pub(crate) mod activity;
 pub(crate) mod index;
 pub(crate) mod control_file;

@@ -7,12 +7,11 @@ use std::ops::{ControlFlow, Range};
 
 use crate::common::types::Offset;
 use crate::platform::fs::{File, is_zeros};
-use crate::storage::frame::{self, Frame, FrameLocation, HEAD_LEN, Head, Kind};
+use crate::storage::frame::{self, Frame, FrameLocation, HEAD_LEN, Head, Kind, SECTOR};
+use crate::storage::open_frame;
 use crate::storage::segment::header::Header;
 use crate::storage::segment::{FIRST_FRAME, Span};
 
-/// The sector size in bytes: the unit in which a disk writes data, or loses it in a power failure.
-const SECTOR: u64 = 512;
 /// The block size in bytes in which most file systems allocate disk space.
 const PAGE: u64 = 4096;
 
@@ -33,22 +32,39 @@ impl<'a> FrameScanner<'a> {
         Self { file, header, bytes: Vec::new(), start: 0, piece: PAGE }
     }
 
-    /// Returns the frame at `position`, or the reason why it is invalid.
-    pub(crate) fn frame(&mut self, position: u64) -> io::Result<Result<Frame<'_>, &'static str>> {
+    /// Returns the frame at `position`, or the reason why it is invalid, and whether the frame is open in the file. The caller
+    /// then gets a closed copy, and a running broker may add records that the copy lacks.
+    pub(crate) fn frame(&mut self, position: u64) -> io::Result<(Result<Frame<'_>, &'static str>, bool)> {
         let place = FrameLocation { generation: self.header.generation, position };
         self.load(position, HEAD_LEN)?;
-        if let Some(head) = self.rest(position).first_chunk().and_then(|head| Head::read(place, *head))
-            && head.kind == Kind::Batch
-        {
+        let is_open = open_frame::claimed_len(self.rest(position)).is_some() && self.close_copy(place)?;
+        if let Some(head) = self.head(position).filter(|head| head.kind == Kind::Batch) {
             self.load(position, HEAD_LEN + u64::from(head.len))?;
         }
-        Ok(frame::decode(place, self.rest(position)))
+        Ok((frame::decode(place, self.rest(position)), is_open))
+    }
+
+    /// Closes the copy of the frame at `place`, whose loaded head claims that it is open. Returns whether it was open and intact.
+    fn close_copy(&mut self, place: FrameLocation) -> io::Result<bool> {
+        let word = self.rest(place.position).first_chunk::<{ frame::CRC_AT }>().copied();
+        // One read promises no order, so the records are read again after the word.
+        self.bytes.clear();
+        self.piece = PAGE;
+        self.load(place.position, open_frame::FRAME_LEN_MAX)?;
+        let (Some(word), Some(found)) = (word, self.bytes.first_chunk_mut()) else { return Ok(false) };
+        *found = word;
+        Ok(open_frame::close_copy(place, &mut self.bytes))
+    }
+
+    /// Returns the head of the closed frame at `position`, which must have been loaded.
+    pub(crate) fn head(&self, position: u64) -> Option<Head> {
+        Head::read(FrameLocation { generation: self.header.generation, position }, *self.rest(position).first_chunk()?)
     }
 
     /// Returns the offsets and end position of the batch at `position`, `None` for a pad frame, or the reason why the
     /// frame is invalid.
     pub(crate) fn span(&mut self, position: u64) -> io::Result<Result<Option<(Span, u64)>, &'static str>> {
-        Ok(self.frame(position)?.map(|frame| match frame {
+        Ok(self.frame(position)?.0.map(|frame| match frame {
             Frame::Pad => None,
             Frame::Batch { batch, end } => Some((Span::of(&batch), end)),
         }))
@@ -117,21 +133,25 @@ impl<'a> FrameScanner<'a> {
 
     /// Returns whether the invalid frame at byte `position` looks like a write that never reached the disk.
     ///
-    /// Segments begin as zeros, so a lost write leaves zeros in the frame's first 8 bytes or in a whole sector. A frame
-    /// with neither was written and has been corrupted since.
+    /// Segments begin as zeros, so a lost write leaves zeros in the frame's first 8 bytes or in a whole sector, or
+    /// after a record of a frame that has grown. Any other frame was written and has been corrupted since.
     pub(crate) fn is_unwritten(&mut self, position: u64) -> io::Result<bool> {
         self.load(position, HEAD_LEN)?;
-        let Some(head) = self.rest(position).first_chunk().copied() else { return Ok(true) };
-        let len = match Head::read(FrameLocation { generation: self.header.generation, position }, head) {
-            Some(head) if head.kind == Kind::Batch => HEAD_LEN + u64::from(head.len),
+        let Some(head) = self.rest(position).first_chunk::<{ HEAD_LEN as usize }>() else { return Ok(true) };
+        let len = match (self.head(position), open_frame::claimed_len(head)) {
+            (Some(head), _) if head.kind == Kind::Batch => head.len as usize,
             // A pad is only its head. If that spans two sectors, the second can keep its zeros, or the bytes of the
             // truncated frame that the pad was written over.
-            Some(_) => return Ok(position % SECTOR + HEAD_LEN > SECTOR),
-            None => return Ok(is_zeros(&head[..frame::CRC_AT])),
+            (Some(_), _) => return Ok(position % SECTOR + HEAD_LEN > SECTOR),
+            (None, Some(len)) => len,
+            (None, None) => return Ok(is_zeros(&head[..frame::CRC_AT])),
         };
-        let sectors = position.next_multiple_of(SECTOR)..(position + len).next_multiple_of(SECTOR);
+        let sectors = position.next_multiple_of(SECTOR)..(position + HEAD_LEN + len as u64).next_multiple_of(SECTOR);
         self.load(position, sectors.end - position)?;
         let bytes = self.rest(position);
+        if self.header.allows_open_frames && open_frame::has_stale_sector(position, len, bytes) {
+            return Ok(true);
+        }
         let end = bytes.len().min((sectors.end - position) as usize);
         let bytes = bytes.get((sectors.start - position) as usize..end).unwrap_or_default();
         // If the head spans two sectors, the second may be a lost one that has since got the end of a torn pad.

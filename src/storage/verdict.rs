@@ -69,7 +69,7 @@ pub(crate) enum Flaw {
     BlankFile,
     /// A segment whose header was written, and is invalid.
     InvalidFile,
-    /// A frame whose commit word is zero, or that has a sector of zeros.
+    /// A frame whose commit word is zero, that has a sector which was not written to its end, or that should follow an open frame.
     BlankFrame,
     /// A frame that was written completely, and is invalid.
     InvalidFrame,

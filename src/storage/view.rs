@@ -107,8 +107,12 @@ pub(crate) struct FramePosition {
 
 /// What a [walk](PartitionView::walk) passes.
 pub(crate) enum Found<'a> {
-    /// A valid batch, and the byte range of its frame.
-    Batch(BatchView<'a>, Range<u64>),
+    /// A valid batch, and the byte range of its frame. If that `is_open`, the file has other bytes, and may get more records.
+    Batch {
+        batch: BatchView<'a>,
+        frame: Range<u64>,
+        is_open: bool,
+    },
     Corrupt(Corruption),
 }
 
@@ -349,12 +353,13 @@ impl<'a> PartitionView<'a> {
         let mut scanner = segment.scanner();
         let unreadable = |e| segment.unreadable(e);
         let mut reread_at = None;
+        let mut last_open: Option<Range<u64>> = None;
         while at.position.saturating_add(HEAD_LEN) <= segment.size {
             let FramePosition { position, offset } = *at;
             let is_in_file = segment.has_room_at(position);
-            let frame = match is_in_file {
+            let (frame, is_open) = match is_in_file {
                 true => scanner.frame(position).map_err(unreadable)?,
-                false => Err("the file has been truncated"),
+                false => (Err("the file has been truncated"), false),
             };
             let (reason, mut resume) = match frame {
                 Ok(Frame::Pad) => break,
@@ -366,15 +371,22 @@ impl<'a> PartitionView<'a> {
                     found if found < offset => ("a batch does not start at the expected offset", None),
                     // F-13: only compaction leaves gaps in the offsets.
                     found if found > offset && compacted.is_none() => ("offsets are missing", Some((position, found))),
-                    _ if !visit(Found::Batch(batch, position..end))? => return Ok(WalkEnd::Declined(position..end)),
+                    _ if !visit(Found::Batch { batch, frame: position..end, is_open })? => {
+                        return Ok(WalkEnd::Declined(position..end));
+                    }
                     _ => {
+                        last_open = is_open.then_some(position..end);
                         *at = FramePosition { position: end, offset: batch.header().end_offset() };
                         continue;
                     }
                 },
                 Err(reason) => (reason, None),
             };
-            let is_blank = !is_in_file || scanner.is_unwritten(position).map_err(unreadable)?;
+            // An open frame is followed by the records that it has got after its commit word was read, or reached the disk.
+            let open_before = last_open.clone().filter(|frame| frame.end == position);
+            let is_blank = !is_in_file
+                || open_before.is_some() && scanner.head(position).is_none()
+                || scanner.is_unwritten(position).map_err(unreadable)?;
             let flaw = if is_blank { Flaw::BlankFrame } else { Flaw::InvalidFrame };
             let mut gap =
                 Gap { segment: base, position, offset, flaw, is_compacted: compacted.is_some(), is_followed: true };
@@ -398,8 +410,14 @@ impl<'a> PartitionView<'a> {
             let next = resume.map(|(_, offset)| offset).or(compacted.map(|it| it.end_offset)).or(successor);
             gap.is_followed = next.is_some();
             if gap.is_followed && position >= segment.synced(point) && reread_at.replace(position) != Some(position) {
-                // A running broker may just have finished this frame and written what follows.
+                // A running broker may just have finished this frame, or added to the one before it, and written what follows.
                 scanner = segment.scanner();
+                if let Some(frame) = open_before
+                    && let Ok(Some((_, end))) = scanner.span(frame.start).map_err(unreadable)?
+                    && end > position
+                {
+                    return Ok(WalkEnd::Tail(LogTail { reason, suspect: None }));
+                }
                 continue;
             }
             let to = next
@@ -415,6 +433,8 @@ impl<'a> PartitionView<'a> {
             at.offset = to;
             let Some((position, _)) = resume else { break };
             at.position = position;
+            // The search may have closed its copy of an open frame.
+            scanner = segment.scanner();
         }
         at.offset = compacted.map_or(at.offset, |compacted| compacted.end_offset);
         Ok(WalkEnd::Sealed)

@@ -160,7 +160,7 @@ impl Header {
         assert_eq!(le32(file, 64), crc32(&file[..64]), "F-7: checksum");
         assert!(file[56..64].iter().all(|byte| *byte == 0), "F-7: zeros");
         let compacted = match le32(file, 8) {
-            1 => None,
+            1 | 3 => None,
             2 => Some(Compacted::read(file)),
             version => panic!("F-7: version {version}"),
         };

@@ -141,7 +141,7 @@ fn commits(file: &[u8]) -> Vec<Vec<Entry>> {
         let covered = [&(at as u64).to_le_bytes(), &entry[12..]].concat();
         assert_eq!(le32(entry, 8), crc32(&covered), "F-37: checksum");
         assert_eq!(usize::from(le16(entry, 36)) * PAGE, start, "F-37: position of the commit");
-        assert!(entry.len().is_multiple_of(8) && le16(entry, 38) <= 1, "F-37: length and flags");
+        assert!(entry.len().is_multiple_of(8) && le16(entry, 38) <= 3, "F-37: length and flags");
         entries.push(Entry {
             place: at..at + entry.len(),
             topic: le128(entry, 16),
@@ -154,7 +154,7 @@ fn commits(file: &[u8]) -> Vec<Vec<Entry>> {
             frames: entry[72..].to_vec(),
         });
         at += entry.len();
-        if le16(entry, 38) == 1 {
+        if le16(entry, 38) & 1 == 1 {
             start = at.next_multiple_of(PAGE);
             assert!(file[at..start].iter().all(|byte| *byte == 0), "F-37: padding");
             commits.push(std::mem::take(&mut entries));

@@ -554,3 +554,73 @@ fn offsets_and_times_resolve_as_in_the_broker() {
         assert_eq!(poll(&mut consumer).expect("read"), [offset, offset + 1]);
     }
 }
+
+#[test]
+fn follower_reads_each_record_of_a_growing_frame_and_resumes_inside_it() {
+    let dir = directory();
+    let broker = open_dir(dir.path());
+    let topic = topic_in(&broker);
+    let mut consumer = follow(dir.path(), Start::Earliest);
+    let mut bookmarks = Vec::new();
+    for number in 0..300 {
+        send(&topic, number..number + 1, 8 + number as usize % 90);
+        expect(&mut consumer, [number]);
+        bookmarks.push(consumer.bookmark().expect("a bookmark"));
+    }
+    let follower = Follower::open(dir.path()).expect("a follower");
+    for (bookmark, next) in bookmarks.into_iter().zip(1..).step_by(13) {
+        let builder = follower.consumer(Start::Earliest).assign("t", [0]);
+        expect(&mut builder.resume_from(bookmark).build().expect("resumed"), next..300);
+    }
+}
+
+#[test]
+fn follower_passes_a_frame_that_a_kill_has_left_open() {
+    let dir = directory();
+    let broker = open_dir(dir.path());
+    send(&topic_in(&broker), 0..5, 20);
+    let dir = copy_of(dir.path());
+    let mut consumer = follow(dir.path(), Start::Earliest);
+    expect(&mut consumer, 0..5);
+    let broker = open_dir(dir.path());
+    send(&topic_in(&broker), 5..10, 20);
+    expect(&mut consumer, 5..10);
+    close(broker);
+    expect(&mut follow(dir.path(), Start::Earliest), 0..10);
+}
+
+#[test]
+fn follower_gets_every_record_beside_a_stream_of_single_sends() {
+    const COUNT: u64 = 100_000;
+    let dir = directory();
+    let broker = open_dir(dir.path());
+    let topic = broker.topic("t").segment_bytes(1 << 20).create().expect("a topic");
+    let follower = Follower::open(dir.path()).expect("a follower");
+    let mut consumer = follower.consumer(Start::Earliest).assign("t", [0]).build().expect("a consumer");
+    std::thread::scope(|scope| {
+        scope.spawn(|| send(&topic, 0..COUNT, 30));
+        let mut next = 0;
+        while next < COUNT {
+            let batch = consumer.poll(TEST_TIMEOUT).expect("a poll").expect("a record");
+            for record in batch.iter() {
+                assert_eq!(number_of(record.value()), next);
+                next += 1;
+            }
+        }
+    });
+}
+
+#[test]
+fn bookmark_holds_if_only_later_records_of_its_frame_are_lost() {
+    let dir = directory();
+    let broker = open_dir(dir.path());
+    let topic = topic_in(&broker);
+    send(&topic, 0..6, 20);
+    let earlier = copy_of(dir.path());
+    send(&topic, 6..10, 20);
+    let mut consumer = follow(dir.path(), Start::Earliest);
+    assert_eq!([(); 2].map(|()| poll(&mut consumer).expect("a poll")).concat(), [0, 1, 2, 3]);
+    let bookmark = consumer.bookmark().expect("a bookmark");
+    let builder = Follower::open(earlier.path()).expect("a follower").consumer(Start::Earliest).assign("t", [0]);
+    expect(&mut builder.resume_from(bookmark).build().expect("resumed"), 4..6);
+}

@@ -195,8 +195,10 @@ fn flipped_bit_deep_in_a_backlog_is_reported_at_its_offset() {
                 next += 1;
             }
         };
+        // Eight single sends share a batch.
+        let lost = next..next + if batch == 1 { 8 } else { 10 };
         assert!(
-            matches!(&error, Error::Damaged(damage) if damage.from == CORRUPT) && next == CORRUPT,
+            matches!(&error, Error::Damaged(damage) if (damage.from..damage.to) == lost) && lost.contains(&CORRUPT),
             "{next}: {error}"
         );
     }

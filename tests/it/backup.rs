@@ -215,7 +215,11 @@ fn failed_backup_leaves_an_empty_target_and_can_be_repeated() {
 #[test]
 fn backup_of_corrupt_log_fails_unless_corruption_is_skipped() {
     let fs = simulated_fs();
-    let (broker, topic) = broker_with_records(&fs);
+    let broker = open_on(&fs);
+    let topic = small_topic(&broker, "t");
+    // Each synced record has a batch of its own.
+    let mut producer = topic.producer().expect("a producer");
+    numbered(0..3).iter().for_each(|value| _ = producer.produce(Record::new(value)).expect("sent"));
     let segment = segments(&fs, &topic).remove(0);
     close(broker);
     let flip = |bytes: &mut Vec<u8>| {

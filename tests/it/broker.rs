@@ -271,7 +271,7 @@ fn files_of_newer_version_are_rejected_and_left_unchanged() {
     let bump = |bytes: &mut [u8]| {
         let holds = |at: &usize| crc32fast::hash(&bytes[..*at]).to_le_bytes() == bytes[*at..*at + 4];
         if let Some(crc_at) = (12..200).find(holds) {
-            bytes[8] = 3;
+            bytes[8] = 4;
             let crc = crc32fast::hash(&bytes[..crc_at]);
             bytes[crc_at..crc_at + 4].copy_from_slice(&crc.to_le_bytes());
         }
@@ -286,7 +286,7 @@ fn files_of_newer_version_are_rejected_and_left_unchanged() {
         later.corrupt(path, bump).expect("the file exists");
         let before = later.read_file(path).expect("the file exists");
         let refusal = open_on(&later).topic("t").open().expect_err("a later version");
-        let Error::UnsupportedVersion { path: named, found: 3, .. } = &refusal else { panic!("{refusal}") };
+        let Error::UnsupportedVersion { path: named, found: 4, .. } = &refusal else { panic!("{refusal}") };
         assert_eq!(named, path);
         assert!(later.read_file(path).expect("the file exists") == before, "{path:?} was changed");
     }

@@ -307,7 +307,7 @@ fn corruption_found_during_recovery_follows_policy() {
         let told = lost_of(skipped.iter().chain(&reported), 150, "at the open");
         let missing: BTreeSet<u64> = (0..150).filter(|offset| !offsets.contains(offset)).collect();
         assert!(missing.is_subset(&told), "{on_damage:?}: {missing:?} are lost, {told:?} were reported");
-        assert_eq!(missing.len(), 1, "{on_damage:?}: one record was corrupt");
+        assert!((1..=8192 / value(0).len()).contains(&missing.len()), "{on_damage:?}: one batch was corrupt");
         assert_eq!(quarantined(&fs).len(), usize::from(on_damage == OnCorruption::Quarantine), "{on_damage:?}: copies");
     }
 }

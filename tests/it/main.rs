@@ -49,6 +49,7 @@ mod memory_support;
 mod memory_task;
 mod missing_files;
 mod observe;
+mod open_frames;
 mod own_fs;
 mod permission;
 mod platforms;

@@ -73,11 +73,11 @@ impl Stream {
 #[test]
 fn stream_rolls_when_its_segment_is_full() {
     let mut stream = Stream::start();
-    stream.send_many(2_000);
-    // A frame has 88 or 96 bytes, and a segment has 60 KiB for frames.
+    stream.send_many(11_000);
+    // A record has 12 to 14 bytes, and a segment has 60 KiB for frames.
     assert_eq!(stream.segments(), 3);
     let metrics = stream.topic.metrics().remove(0);
-    assert_eq!((metrics.batches_appended, metrics.records_appended, metrics.log_end), (2_003, 2_003, 2_003));
+    assert_eq!((metrics.batches_appended, metrics.records_appended, metrics.log_end), (11_003, 11_003, 11_003));
     stream.check_stored();
 }
 
@@ -126,7 +126,7 @@ fn stream_stores_only_into_allocated_blocks() {
     let mut stream = Stream::start_on(simulated_fs().with_allocation(Allocation::Sparse), |builder| builder);
     stream.fs.fail(Fault::forever(FaultKind::Enospc).only(OpKind::Allocate));
     assert!(stream.send_until_refused().is_full());
-    assert!(stream.sent < 50, "{} records are in the first page of frames", stream.sent);
+    assert!(stream.sent < 4096 / 9, "{} records are in the first page of frames", stream.sent);
     stream.fs.heal();
     stream.send_many(200);
     stream.check_stored();

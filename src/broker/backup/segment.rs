@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use crate::broker::backup::files::Files;
 use crate::common::error::{Corruption, Error, Result};
 use crate::common::types::Offset;
-use crate::storage::frame::HEAD_LEN;
+use crate::storage::frame::{FrameLocation, HEAD_LEN, Head, Kind};
 use crate::storage::segment::FIRST_FRAME;
 use crate::storage::segment::header::Header;
 use crate::storage::view::{Found, FramePosition, LogTail, OpenSegment, PartitionView, WalkEnd};
@@ -27,6 +27,8 @@ pub(super) struct SegmentCopy {
     pub(super) position: u64,
     /// The offset after the last copied batch.
     pub(super) end: Offset,
+    /// The last copied frame if it was open, and so has to be copied again.
+    open: Option<FramePosition>,
     /// Whether the source segment is sealed and has been copied completely.
     pub(super) is_sealed: bool,
     /// Corrupt offset ranges of the original segment that were left out of the backup.
@@ -44,7 +46,15 @@ impl SegmentCopy {
     /// Creates an empty file at `path` for the backup of the segment that has this `header`.
     pub(super) fn create(files: Files<'_>, path: PathBuf, header: Header) -> Result<Self> {
         files.to.create(&path).map_err(|e| Error::io("create", &path, e))?;
-        Ok(Self { header, path, position: FIRST_FRAME, end: header.base_offset, is_sealed: false, skipped: Vec::new() })
+        Ok(Self {
+            header,
+            path,
+            position: FIRST_FRAME,
+            end: header.base_offset,
+            open: None,
+            is_sealed: false,
+            skipped: Vec::new(),
+        })
     }
 
     /// Copies the new frames (batches with their on-disk framing) of `source` to the backup, and notes their kinds in `seen`.
@@ -56,11 +66,23 @@ impl SegmentCopy {
         source: &OpenSegment,
         seen: &mut BatchKinds,
     ) -> Result<Option<LogTail>> {
-        let (mut at, mut runs) =
-            (FramePosition { position: self.position, offset: self.end }, Vec::<Range<u64>>::new());
+        let mut at = self.open.unwrap_or(FramePosition { position: self.position, offset: self.end });
+        let mut runs = Vec::<Range<u64>>::new();
+        let write = |bytes: &[u8], position| {
+            files.check_space(&self.path, bytes.len() as u64)?;
+            let target = files.to.open(&self.path).map_err(|e| Error::io("open", &self.path, e))?;
+            target.write_at(bytes, position).map_err(|e| Error::io("write", &self.path, e))
+        };
         let end = view.walk(source, &mut at, &mut |found| {
+            self.open = None;
             match found {
-                Found::Batch(batch, frame) => {
+                Found::Batch { batch, frame, is_open: true } => {
+                    let place = FrameLocation { generation: self.header.generation, position: frame.start };
+                    let head = Head::new(place, Kind::Batch, batch.bytes().len() as u32, batch.bytes());
+                    write(&[&head.encode(place), batch.bytes()].concat(), frame.start)?;
+                    self.open = Some(FramePosition { position: frame.start, offset: batch.header().base_offset });
+                }
+                Found::Batch { batch, frame, is_open: false } => {
                     seen.producer_ids |= batch.header().producer_id >= 0;
                     seen.transactions |= batch.header().is_transactional();
                     let before = runs.pop_if(|run| run.end == frame.start);
@@ -71,14 +93,12 @@ impl SegmentCopy {
             Ok(true)
         })?;
         for run in runs {
-            // Valid frames never change, so these are the bytes that were just checked.
-            let target = files.to.open(&self.path).map_err(|e| Error::io("open", &self.path, e))?;
+            // Closed frames never change, so these are the bytes that were just checked.
             let mut buffer = vec![0; CHUNK.min(run.end - run.start) as usize];
             for at in run.clone().step_by(CHUNK as usize) {
                 let chunk = &mut buffer[..CHUNK.min(run.end - at) as usize];
                 source.file.read_at(chunk, at).map_err(|e| source.unreadable(e))?;
-                files.check_space(&self.path, chunk.len() as u64)?;
-                target.write_at(chunk, at).map_err(|e| Error::io("write", &self.path, e))?;
+                write(chunk, at)?;
             }
         }
         (self.position, self.end, self.is_sealed) = (at.position, at.offset, matches!(end, WalkEnd::Sealed));

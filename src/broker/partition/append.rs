@@ -3,13 +3,14 @@
 use std::sync::Arc;
 
 use crate::batch::BatchBuilder;
+use crate::batch::single::RecordBody;
 use crate::broker::partition::Partition;
 use crate::broker::partition::append_request::{AppendRequest, Completion};
 use crate::broker::partition::appender::Appender;
 use crate::common::config::Acks;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp};
-use crate::log::writer::EncodedBatch;
+use crate::log::writer::{EncodedBatch, Framing};
 use crate::platform::time::Deadline;
 
 /// A batch that can be appended. It is dropped before readers are woken, so it may hold a lock for the append.
@@ -132,9 +133,29 @@ impl Partition {
         if self.is_replicated() || self.settings().has_codec() {
             return self.start_append_out_of_line(batch, acks);
         }
-        let appended = self.append_plain_locally(batch, now, acks);
+        let framing = if batch.count == 1 && !self.log.holds_for(acks) { Framing::Shared } else { Framing::Own };
+        let appended = self.append_plain_locally(batch, now, acks, framing);
         self.notify_waiters_inline();
         appended.map(Append::Done).map_err(|error| *error)
+    }
+
+    /// Returns whether [`try_grow`](Self::try_grow) may be called for a record with these `acks`, and is likely to succeed.
+    #[inline(always)]
+    pub(crate) fn may_grow(&self, acks: Acks) -> bool {
+        acks == Acks::Appended && self.log.is_growing()
+    }
+
+    /// Adds a record with the timestamp `now` to the open frame and wakes the readers, if that needs no decision. Returns its offset, or `None` if it has
+    /// appended nothing. This is the fastest path of a stream of single sends.
+    #[inline(always)]
+    pub(crate) fn try_grow(&self, body: RecordBody<'_>, now: Timestamp) -> Option<Offset> {
+        self.log.wake_followers_early();
+        let offset = self.appender.with(
+            #[inline(always)]
+            |appender| appender.grow_in_window(body, now),
+        );
+        self.notify_waiters_inline();
+        offset
     }
 
     #[inline(always)]
@@ -143,13 +164,14 @@ impl Partition {
         mut batch: EncodedBatch<'_>,
         now: Timestamp,
         acks: Acks,
+        framing: Framing,
     ) -> Result<Offset, Box<Error>> {
         self.log.wake_followers_early();
         self.appender.with(
             #[inline(always)]
-            |appender| match appender.append_in_window(&mut batch, now, acks) {
+            |appender| match appender.append_in_window(&mut batch, now, acks, framing) {
                 Some(base) => Ok(base),
-                None => append_fully(appender, None, batch.encoded(), acks),
+                None => append_fully(appender, None, batch.encoded(), acks, framing),
             },
         )
     }
@@ -159,7 +181,7 @@ impl Partition {
         if self.is_replicated() || self.settings().has_codec() {
             return self.append(batch);
         }
-        self.append_plain_locally(batch, now, Acks::Appended).map_err(|error| *error)
+        self.append_plain_locally(batch, now, Acks::Appended, Framing::Own).map_err(|error| *error)
     }
 
     #[inline(never)]
@@ -228,7 +250,9 @@ impl Partition {
         let mut compressed = self.compress(batch.bytes);
         let batch = EncodedBatch { bytes: compressed.as_deref_mut().unwrap_or(batch.bytes), ..batch };
         self.log().wake_followers_early();
-        self.appender.with(|appender| append_fully(appender, expected, batch, acks)).map_err(|error| *error)
+        self.appender
+            .with(|appender| append_fully(appender, expected, batch, acks, Framing::Own))
+            .map_err(|error| *error)
     }
 }
 
@@ -239,8 +263,13 @@ fn append_fully(
     expected: Option<Offset>,
     batch: EncodedBatch<'_>,
     acks: Acks,
+    framing: Framing,
 ) -> Result<Offset, Box<Error>> {
-    appender.append_at(expected, batch, acks).map_err(Box::new)
+    match expected {
+        None => appender.append_as(batch, acks, framing),
+        Some(_) => appender.append_at(expected, batch, acks),
+    }
+    .map_err(Box::new)
 }
 
 fn reserve_committed(appender: &mut Appender, len: usize) -> Result<()> {

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use crate::batch::rewrite::stamp_append_time;
+use crate::batch::single::RecordBody;
 use crate::batch::{BatchError, BatchView, has_producer};
 use crate::broker::partition::append_request::{AppendRequest, Completion};
 use crate::broker::partition::producer_state::snapshot::{Loaded, Snapshots};
@@ -13,7 +14,7 @@ use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp};
 use crate::log::failure::write_refusal;
 use crate::log::isolation::index::TransactionIndex;
-use crate::log::writer::{EncodedBatch, LogWriter};
+use crate::log::writer::{EncodedBatch, Framing, LogWriter};
 use crate::log::{Cursor, Log};
 use crate::platform::counter::Counter;
 use crate::platform::sync::{AtomicBool, AtomicU64, Ordering};
@@ -122,11 +123,21 @@ impl Appender {
         batch: &mut EncodedBatch<'_>,
         now: Timestamp,
         acks: Acks,
+        framing: Framing,
     ) -> Option<Offset> {
         debug_assert!(!has_producer(batch.bytes), "a batch with a producer ID needs a sequence check");
-        let base = self.writer.append_in_window(batch, now, acks)?;
+        let base = self.writer.append_in_window(batch, now, acks, framing)?;
         self.count_batch(batch.count, batch.bytes.len());
         Some(base)
+    }
+
+    /// Adds a record to the open frame; see [`LogWriter::grow_in_window`]. It counts as a batch of its own.
+    #[inline(always)]
+    pub(crate) fn grow_in_window(&mut self, body: RecordBody<'_>, now: Timestamp) -> Option<Offset> {
+        let len = body.batch_len();
+        let offset = self.writer.grow_in_window(body, now)?;
+        self.count_batch(1, len);
+        Some(offset)
     }
 
     #[inline(always)]
@@ -144,10 +155,15 @@ impl Appender {
 
     #[inline]
     pub(crate) fn append(&mut self, appending: EncodedBatch<'_>, acks: Acks) -> Result<Offset> {
+        self.append_as(appending, acks, Framing::Own)
+    }
+
+    #[inline]
+    pub(crate) fn append_as(&mut self, appending: EncodedBatch<'_>, acks: Acks, framing: Framing) -> Result<Offset> {
         let appended = match () {
             () if self.is_closed => Err(Error::Closed { what: "the broker" }),
             () if has_producer(appending.bytes) => self.append_idempotent(appending, acks),
-            () => self.write(appending, acks),
+            () => self.write(appending, acks, framing),
         };
         // Unlike `inspect_err`, this copies only the offset on success, and not the whole large `Result`.
         appended.map_err(|error| self.count_refusal(error))
@@ -161,7 +177,7 @@ impl Appender {
     }
 
     #[inline]
-    fn write(&mut self, mut appending: EncodedBatch<'_>, acks: Acks) -> Result<Offset> {
+    fn write(&mut self, mut appending: EncodedBatch<'_>, acks: Acks, framing: Framing) -> Result<Offset> {
         let (count, len) = (appending.count, appending.bytes.len());
         // After a failed copy, the replay offset can equal the log end, and then the batch has to be written.
         if let Some(base) = self.replay_offset.take().filter(|base| *base != self.log.end()) {
@@ -181,7 +197,7 @@ impl Appender {
         if self.log.settings().stamps_append_time() {
             self.stamp(&mut appending);
         }
-        let base = self.writer.append_with(appending, acks)?;
+        let base = self.writer.append_with(appending, acks, framing)?;
         self.count_batch(count, len);
         if self.producers.is_used {
             self.producers.snapshot_on_roll(self.writer.segment());
@@ -211,7 +227,7 @@ impl Appender {
         // A batch without a sequence is a transaction marker, which needs no sequence check.
         let Some(claim) = BatchSequence::of(&batch).map_err(invalid)? else {
             let (producer_id, epoch) = (batch.header().producer_id, batch.header().producer_epoch);
-            let offset = self.write(appending, acks)?;
+            let offset = self.write(appending, acks, Framing::Own)?;
             self.producers.states.end_transaction(producer_id, epoch);
             self.producers.states.transactions.record_marker(producer_id, offset);
             return Ok(offset);
@@ -224,7 +240,7 @@ impl Appender {
             SequenceCheck::Append => {
                 self.producers.ensure_initial_snapshot(&self.log)?;
                 let count = u64::from(appending.count);
-                let base = self.write(appending, acks)?;
+                let base = self.write(appending, acks, Framing::Own)?;
                 self.producers.states.apply(&claim, base..base + count, now);
                 self.producers.is_used = true;
                 Ok(base)

@@ -449,6 +449,12 @@ impl Topic {
         self.inner.partitions.get(partition)
     }
 
+    /// Returns a partition if it exists and is open.
+    #[inline(always)]
+    pub(crate) fn open_partition(&self, partition: PartitionId) -> Option<&Arc<Partition>> {
+        self.inner.partitions.get_open(partition)
+    }
+
     pub(crate) fn context(&self) -> &Arc<BrokerContext> {
         &self.inner.context
     }

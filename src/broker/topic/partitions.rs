@@ -113,7 +113,12 @@ impl Partitions {
     /// [`Error::UnknownPartition`], or the error from opening the partition. The next call tries again.
     #[inline(always)]
     pub(super) fn get(&self, number: PartitionId) -> Result<&Arc<Partition>> {
-        self.slots.get(number).and_then(|slot| slot.partition.get()).map_or_else(|| self.get_unopened(number), Ok)
+        self.get_open(number).map_or_else(|| self.get_unopened(number), Ok)
+    }
+
+    #[inline(always)]
+    pub(super) fn get_open(&self, number: PartitionId) -> Option<&Arc<Partition>> {
+        self.slots.get(number)?.partition.get()
     }
 
     #[cold]

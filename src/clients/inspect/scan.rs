@@ -122,7 +122,7 @@ impl<'a> PartitionScan<'a> {
         let mut at = FramePosition::first(base);
         let end = view.walk(segment, &mut at, &mut |found| {
             match found {
-                Found::Batch(batch, frame) => self.read_batch(&batch, segment, frame.start)?,
+                Found::Batch { batch, frame, .. } => self.read_batch(&batch, segment, frame.start)?,
                 Found::Corrupt(corruption) => self.report_corruption(corruption),
             }
             Ok(!self.is_stopped)

@@ -7,6 +7,7 @@ pub(crate) mod send_future;
 pub(crate) mod async_support;
 pub(crate) mod idempotent;
 mod send_async;
+mod streak;
 pub(crate) mod atomic;
 
 use std::fmt;
@@ -84,6 +85,8 @@ pub struct Producer {
     sticky: PartitionId,
     /// Whether `produce_nowait` has opened a batch in the sticky partition.
     has_sticky_batch: bool,
+    /// Whether the last record has joined an open frame, so that the next is likely to.
+    has_streak: bool,
     /// Whether the topic is on a remote broker, where a partition may have no leader.
     is_remote: bool,
     /// The async send that is running on the blocking pool, with its records' locations. It outlives a cancelled future,
@@ -229,6 +232,7 @@ impl ProducerBuilder {
             builder,
             sticky,
             has_sticky_batch: false,
+            has_streak: false,
             is_remote,
             in_flight: None,
         })
@@ -266,7 +270,7 @@ impl Producer {
     #[doc(alias = "send")]
     #[inline]
     pub fn produce(&mut self, record: Record<'_>) -> Result<RecordMetadata> {
-        self.try_send(&record)
+        self.try_grow(&record).map_or_else(|| self.try_send(&record), Ok)
     }
 
     fn try_send(&mut self, record: &Record<'_>) -> Result<RecordMetadata> {
@@ -276,6 +280,12 @@ impl Producer {
             self.advance_sticky_partition();
         }
         self.charge_quota(std::slice::from_ref(record))?;
+        self.send_to(id, record)
+    }
+
+    /// Sends a record that has passed the checks of [`try_send`](Self::try_send).
+    #[inline(always)]
+    fn send_to(&mut self, id: PartitionId, record: &Record<'_>) -> Result<RecordMetadata> {
         let partition = self.topic.partition(id)?;
         let limit = batch_bytes_max(partition);
         let short = ShortRecord::within(record, limit);
@@ -294,6 +304,7 @@ impl Producer {
             partition.start_plain_append(EncodedBatch { bytes, count: 1, max_timestamp }, now, self.collecting.acks)?;
         let offset = append.wait_for_ack(partition)?;
         partition.wait_for(self.collecting.acks, offset + 1)?;
+        self.has_streak = partition.may_grow(self.collecting.acks) && self.partitioner.is_none();
         Ok(RecordMetadata { partition: id, offset })
     }
 
@@ -364,9 +375,11 @@ impl Producer {
 
     /// Validates the records and chooses their partitions. Returns the routes sorted by partition.
     fn route(&self, records: &[Record<'_>]) -> Result<Vec<Route>> {
+        let Some((first, others)) = records.split_first() else { return Ok(Vec::new()) };
         let mut routes = Vec::with_capacity(records.len());
-        for (at, record) in records.iter().enumerate() {
-            routes.push(Route { partition: self.choose_partition(record)?, at });
+        routes.push(Route { partition: self.choose_partition(first)?, at: 0 });
+        for (record, at) in others.iter().zip(1..) {
+            routes.push(Route { partition: self.place(record)?, at });
         }
         // The sort is stable, so each partition's records keep their order.
         routes.sort_by_key(|route| route.partition);
@@ -579,6 +592,12 @@ impl Producer {
     fn choose_partition(&self, record: &Record<'_>) -> Result<PartitionId> {
         self.permit.check()?;
         self.topic.check_open()?;
+        self.place(record)
+    }
+
+    /// Does what [`choose_partition`](Self::choose_partition) does for each record of a call.
+    #[inline(always)]
+    fn place(&self, record: &Record<'_>) -> Result<PartitionId> {
         self.topic.check_record(record)?;
         Ok(partition_for(self.partitioner.as_deref(), &self.topic, record)?.unwrap_or_else(|| self.sticky_partition()))
     }
@@ -681,6 +700,11 @@ impl<'a> Batches<'a, '_> {
             builder.clear();
             for route in routes {
                 let record = &self.records[route.at];
+                if let Some(short) = ShortRecord::within(record, (limit + HEADER_LEN).saturating_sub(builder.len()))
+                    && builder.push_short(short, record.timestamp.unwrap_or(self.now))
+                {
+                    continue;
+                }
                 let size = encoded_len(record);
                 check_record_size(partition, limit, size)?;
                 if builder.len() + size - HEADER_LEN > limit && !builder.is_empty() {
@@ -763,6 +787,7 @@ impl Clone for Producer {
             builder: BatchBuilder::new(),
             sticky: random_partition(&self.topic),
             has_sticky_batch: false,
+            has_streak: false,
             is_remote: self.is_remote,
             in_flight: None,
         }

@@ -130,6 +130,9 @@ impl Partitioner for KeyPartitioner {
 
 #[inline]
 fn key_partition(key: &[u8], partitions: u32) -> PartitionId {
+    if partitions == 1 {
+        return 0;
+    }
     // Kafka's `toPositive`: the absolute value would fail for i32::MIN.
     (murmur2(key).cast_unsigned() & 0x7fff_ffff) % partitions
 }

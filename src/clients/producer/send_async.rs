@@ -16,6 +16,7 @@ use crate::common::record::Record;
 use crate::common::types::{Offset, PartitionId};
 use crate::log::until_durable::until_all_durable;
 use crate::platform::blocking::finish;
+use crate::platform::cooperative::within_budget;
 
 impl Producer {
     /// Sends one record and waits until it is as durable as the producer's acks require. This is
@@ -41,6 +42,10 @@ impl Producer {
     /// # Errors
     /// The causes that [`produce`](Self::produce) lists.
     pub async fn send_async(&mut self, record: Record<'_>) -> Result<RecordMetadata> {
+        let threads = self.collecting.threads;
+        if let Some(sent) = within_budget(|| threads.on_executor(|| self.try_grow(&record))) {
+            return Ok(sent);
+        }
         let records = [record];
         let mut sent = [None];
         self.collecting.threads.cooperate(self.try_send_async(&records, &mut sent)).await?;
@@ -131,12 +136,24 @@ impl Producer {
         let is_prepared = self.unprepared(&[Route { partition, at: 0 }]).is_empty();
         let threads = self.collecting.threads;
         (is_prepared && !self.meter.limiter().is_on())
-            .then(|| threads.on_executor(|| self.try_send(&record.partition(partition)).map(drop)))
+            .then(|| threads.on_executor(|| self.produce(record.partition(partition)).map(drop)))
     }
 
     async fn try_send_async(&mut self, records: &[Record<'_>], sent: &mut [Option<RecordMetadata>]) -> Result<()> {
         finish(&mut self.in_flight).await;
-        let routes = self.route(records)?;
+        let routes = match records {
+            [record] => {
+                let route = Route { partition: self.choose_partition(record)?, at: 0 };
+                if self.can_append_at_once(&route) {
+                    self.advance_sticky_partition();
+                    let threads = self.collecting.threads;
+                    sent[0] = Some(threads.on_executor(|| self.send_to(route.partition, record))?);
+                    return Ok(());
+                }
+                vec![route]
+            }
+            _ => self.route(records)?,
+        };
         let unprepared = self.unprepared(&routes);
         if !unprepared.is_empty() {
             let topic = self.topic.clone();
@@ -172,6 +189,14 @@ impl Producer {
             until_all_durable(&Vec::from_iter(ends.iter().map(|(partition, end)| (partition.log(), *end)))).await?;
         }
         appended
+    }
+
+    /// Returns whether a send along `route` only appends to the page cache, and waits for nothing.
+    fn can_append_at_once(&self, route: &Route) -> bool {
+        self.collecting.acks == Acks::Appended
+            && self.topic.context().role().is_standalone()
+            && !self.meter.limiter().is_on()
+            && self.unprepared(std::slice::from_ref(route)).is_empty()
     }
 
     /// Returns whether a remote broker's sender takes the records without a wait: it has room, and each partition gets one

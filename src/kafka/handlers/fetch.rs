@@ -450,6 +450,11 @@ impl Open {
             .as_ref()
             .map_or(self.high_watermark, |coordinator| coordinator.stable_end(place, self.high_watermark));
         self.lend_all(room);
+        // The last batch may have grown since the high watermark was read.
+        if self.cursor.position() > from.max(self.high_watermark) {
+            self.high_watermark = self.cursor.position();
+            self.stable_end = self.high_watermark;
+        }
         // Use the same coordinator state as for the last stable offset: a reloaded one could be further behind.
         let lent = std::mem::take(&mut self.transactional);
         if let Some(coordinator) = coordinator.filter(|_| !lent.is_empty()) {

@@ -467,7 +467,7 @@ impl ClockObserver for SharedLog {
 /// Adds the frames of `log` that are not durable yet to `commit`, unless the commit would become too large for the `active`
 /// file. Returns the position after the copied frames.
 fn copy_unsynced(log: &Log, active: &ActiveFile, frames: &mut Vec<u8>, commit: &mut Commit) -> Option<RecoveryPoint> {
-    let end: Offset = log.end();
+    let end: Offset = log.flush.close_frames(log);
     let unsynced = log.flush.unsynced().filter(|_| log.flush.is_in_shared_log())?;
     let len = Some(unsynced.bytes()).filter(|len| *len <= active.commit_limit())? as usize;
     let Unsynced { segment, from } = unsynced;

@@ -18,16 +18,19 @@ use std::sync::{Arc, Weak};
 
 use crate::common::types::{Offset, Timestamp};
 use crate::platform::fs::cache::{CachedFile, Descriptor, FileCache};
-use crate::platform::fs::fork::Process;
 use crate::platform::fs::lease::Permit;
 use crate::platform::fs::pool::{Evict, Usage};
 use crate::platform::fs::{File, Fs, check_not_deleted, is_zeros};
 use crate::platform::sync::plain::{Mutex, RwLock};
 use crate::platform::sync::{AtomicBool, AtomicU64, Ordering};
+use crate::platform::time::Clock;
 use crate::storage::file_name::FileName;
 use crate::storage::frame::{self, Frame, FrameLocation, HEAD_LEN, Head, Kind};
+use crate::storage::guarded_store::{check_signal_mask, has_handler};
 use crate::storage::index::Index;
-use crate::storage::mmap::{Map, MapWriter};
+use crate::storage::mmap::Map;
+use crate::storage::open_frame;
+use crate::storage::segment::appended::Appended;
 use crate::storage::segment::header::Header;
 use crate::storage::segment::preallocated::parent;
 use crate::storage::segment::recent::RecentFrames;
@@ -39,7 +42,7 @@ const MAP_STEPS: [u64; 3] = [8 << 10, 128 << 10, 2 << 20];
 
 /// A segment file, whether or not it is open or mapped at the moment.
 ///
-/// Lock order: `synced`, `mapping`, then either the descriptor's lock or `appended`.
+/// Lock order: `synced`, `mapping`, the descriptor's lock, `appended`.
 #[derive(Debug)]
 pub(crate) struct SegmentFile {
     pub(super) header: Header,
@@ -50,10 +53,11 @@ pub(crate) struct SegmentFile {
     writable: Option<Writable>,
     /// The offset after the last appended record.
     pub(super) end_offset: AtomicU64,
-    /// The end of the last append, packed into one word so that it is read atomically. The upper half holds the low 32
+    /// The end of the last closed frame, packed into one word so that it is read atomically. The upper half holds the low 32
     /// bits of the end offset, and the lower half the byte position. It is 0 if that position is unknown.
     pub(super) last_append: AtomicU64,
     is_sealed: AtomicBool,
+    pub(super) has_grown: AtomicBool,
     /// The state that each append changes. The lock is never held during a system call.
     pub(super) appended: RwLock<Appended>,
     /// The lock is held while the file is mapped.
@@ -75,17 +79,8 @@ struct Writable {
     file: CachedFile,
     /// Whether the file has a [`mapped_write_unit`](File::mapped_write_unit).
     reserves_blocks: bool,
-    /// The process that opened the file. A forked child must not consume its parent's write errors.
-    process: Process,
-}
-
-/// The index of a segment, and the map to which its appends are published.
-#[derive(Debug)]
-pub(super) struct Appended {
-    /// The index, or `None` until first use if the segment was opened without one.
-    pub(super) index: Option<Index>,
-    /// The current map and its writer, or `None` if the segment has no current map.
-    pub(super) map: Option<(Arc<Map>, MapWriter)>,
+    /// A forked child must not consume its parent's write errors. Neither it nor a fenced broker may write through the map.
+    permit: Permit,
 }
 
 #[derive(Debug, Default)]
@@ -122,7 +117,8 @@ impl SegmentFile {
             end_offset: AtomicU64::new(end_offset),
             last_append: AtomicU64::new(0),
             is_sealed: AtomicBool::new(true),
-            appended: RwLock::new(Appended { index, map: None }),
+            has_grown: AtomicBool::new(false),
+            appended: RwLock::new(Appended { index, map: None, open: None }),
             mapping: Mutex::default(),
             usage: Usage::default(),
             synced: Mutex::default(),
@@ -136,7 +132,7 @@ impl SegmentFile {
     pub(super) fn writable(self, cache: FileCache, file: Arc<dyn File>) -> Self {
         let reserves_blocks = file.mapped_write_unit().is_some();
         let file = cache.adopt(Arc::clone(&self.path), file);
-        Self { writable: Some(Writable { cache, file, reserves_blocks, process: Process::current() }), ..self }
+        Self { writable: Some(Writable { cache, file, reserves_blocks, permit: Permit::of(&self.path) }), ..self }
     }
 
     /// Makes this the active segment, whose frames end at byte `position`. Its first `synced` bytes need no fsync.
@@ -172,20 +168,58 @@ impl SegmentFile {
         self.end_offset.load(Ordering::Acquire)
     }
 
-    /// Publishes the end of the last frame.
-    #[inline]
-    pub(super) fn set_end(&self, offset: Offset, position: u64) {
+    /// Publishes the offset after the last record.
+    #[inline(always)]
+    pub(super) fn set_end_offset(&self, offset: Offset) {
         // Release: pairs with the Acquire in `end_offset`.
         self.end_offset.store(offset, Ordering::Release);
+    }
+
+    /// Publishes the end of the last frame, which is closed.
+    #[inline]
+    pub(super) fn set_end(&self, offset: Offset, position: u64) {
+        self.set_end_offset(offset);
         // Release: pairs with the Acquire loads in `end_position` and `written`.
         self.last_append.store(offset << 32 | position, Ordering::Release);
     }
 
-    /// Returns the byte position after the last frame if `offset` is the segment's end offset and the position is known.
+    /// Returns the byte position after the last closed frame if that ends at `offset` and the position is known.
     pub(crate) fn end_position(&self, offset: Offset) -> Option<u64> {
         // Acquire: pairs with the Release in `set_end`, which stores the end offset first.
         let last = self.last_append.load(Ordering::Acquire);
-        (last != 0 && last >> 32 == offset & 0xFFFF_FFFF && self.end_offset() == offset).then_some(last & 0xFFFF_FFFF)
+        let is_near = self.end_offset().wrapping_sub(offset) < open_frame::FRAME_LEN_MAX;
+        (last != 0 && last >> 32 == offset & 0xFFFF_FFFF && is_near).then_some(last & 0xFFFF_FFFF)
+    }
+
+    /// Returns whether this process has opened a frame in the segment.
+    pub(crate) fn has_grown(&self) -> bool {
+        // Relaxed: it is set before the offset of the frame's first record is published.
+        self.has_grown.load(Ordering::Relaxed)
+    }
+
+    /// Closes the frame that is growing, if there is one, so that all records so far can be read and fsynced (OPEN-1). Returns the
+    /// offset after them, or `None` if no frame has ever grown. The last record may not be published in the log yet.
+    pub(crate) fn close_frame(&self) -> Option<Offset> {
+        let writable = self.writable.as_ref().filter(|_| self.has_grown())?;
+        let end = self.end_offset();
+        if self.end_position(end).is_some() {
+            return Some(end);
+        }
+        check_signal_mask(Some(Clock::system().now().0));
+        let may_store = writable.permit.check().is_ok() && (writable.reserves_blocks || has_handler());
+        let mut appended = self.appended.write();
+        self.end_open_frame(&mut appended, may_store);
+        Some(self.end_offset())
+    }
+
+    /// Stops the growth of the open frame, and makes it readable. Unless the caller `may_store`, it stays open (OPEN-2).
+    #[inline(always)]
+    pub(super) fn end_open_frame(&self, appended: &mut Appended, may_store: bool) {
+        if appended.open.is_some()
+            && let Some((offset, position)) = appended.end_open_frame(may_store)
+        {
+            self.set_end(offset, position);
+        }
     }
 
     /// Returns what [`Segment::position_of`] returns. The end of the segment, which every fsync looks up, needs no map.
@@ -195,11 +229,12 @@ impl SegmentFile {
 
     /// Returns the maximum timestamp of the segment's records. It needs a map only if the index has to be built.
     pub(crate) fn latest(self: &Arc<Self>) -> io::Result<Timestamp> {
+        self.close_frame();
         let known = self.appended.read().index.as_ref().map(Index::latest);
         known.map_or_else(|| self.map()?.with_index(Index::latest), Ok)
     }
 
-    /// Returns the byte position after everything that has been written, including the head of a pad frame.
+    /// Returns the byte position after the closed frames, including the head of a pad frame.
     pub(crate) fn written(&self) -> u64 {
         let pad = if self.is_sealed() { HEAD_LEN } else { 0 };
         // Acquire: pairs with the Release in `set_end`.
@@ -225,7 +260,10 @@ impl SegmentFile {
 
     /// Returns the file's descriptor, reopening the file if necessary.
     pub(crate) fn descriptor(&self) -> io::Result<Descriptor> {
-        self.writer()?.file.get(|| self.written())
+        self.writer()?.file.get(|| {
+            self.close_frame();
+            self.written()
+        })
     }
 
     /// Reads appended bytes from `position` on, and returns their number. It uses the copy of the newest frames or else the file,
@@ -285,6 +323,7 @@ impl SegmentFile {
     /// Makes later maps cover the first `end` bytes. The writer calls this before it writes there. A shorter current
     /// map gets no more batches.
     pub(super) fn grow_to(&self, end: u64) {
+        self.close_frame();
         let mut mapping = self.mapping.lock();
         mapping.needed = mapping.needed.max(end);
         let current = mapping.current.upgrade();
@@ -302,7 +341,12 @@ impl SegmentFile {
 
     /// Stops publishing to `map`, whose last reader has gone.
     pub(super) fn forget_map(&self, map: &Arc<Map>) {
-        self.appended.write().map.take_if(|(current, _)| Arc::ptr_eq(current, map));
+        let mut appended = self.appended.write();
+        if appended.map.as_ref().is_some_and(|(current, _)| Arc::ptr_eq(current, map)) {
+            // The last reader can outlive its broker.
+            self.end_open_frame(&mut appended, false);
+            appended.map = None;
+        }
     }
 
     /// Returns the moving average of the bytes that one fsync covers, or `None` before the first fsync.
@@ -357,10 +401,10 @@ impl SegmentFile {
             if written == synced.end {
                 return Ok(());
             }
-            if let Some(map) = stand_in.filter(|_| writable.process.is_current()) {
+            if let Some(map) = stand_in.filter(|_| !writable.permit.is_inherited()) {
                 // On Linux, `msync` is an `fdatasync` of the mapped range through the map's own open file.
                 map.flush()?;
-                return Permit::of(self.path()).confirm();
+                return writable.permit.confirm();
             }
         }
         let Descriptor { file, since } = open.map_or_else(|| self.descriptor(), Ok)?;
@@ -386,8 +430,10 @@ impl SegmentFile {
             let place = FrameLocation { generation: self.header.generation, position };
             file.read_at(&mut head, position)?;
             let batch = Head::read(place, head).filter(|head| head.kind == Kind::Batch);
-            let mut bytes = vec![0; HEAD_LEN as usize + batch.map_or(0, |head| head.len as usize)];
+            let len = batch.map(|head| head.len as usize).or(open_frame::claimed_len(&head));
+            let mut bytes = vec![0; HEAD_LEN as usize + len.unwrap_or(0)];
             file.read_at(&mut bytes, position)?;
+            open_frame::close_copy(place, &mut bytes);
             match frame::decode(place, &bytes) {
                 Ok(Frame::Batch { end, .. }) => position = end,
                 Ok(Frame::Pad) => break,
@@ -470,8 +516,9 @@ impl SegmentFile {
         self.mapping.lock().is_closed
     }
 
-    /// Forbids reopening the file, because another broker may soon own it.
+    /// Forbids reopening the file and closing its open frame, because another broker may soon own it.
     pub(crate) fn stop_reopening(&self) {
+        self.end_open_frame(&mut self.appended.write(), false);
         if let Some(writable) = &self.writable {
             writable.file.stop_reopening();
         }
@@ -484,6 +531,7 @@ impl Evict for SegmentFile {
     }
 
     fn evict(&self) -> bool {
+        self.close_frame();
         self.mapping.try_lock().map(|mut mapping| mapping.kept.take()).is_some()
     }
 }

@@ -9,6 +9,7 @@ use crate::storage::control_file::Owner;
 const MAGIC: &[u8; 8] = b"HWSEGMT\0"; // F-7
 const VERSION_PLAIN: u32 = 1; // F-18
 const VERSION_COMPACTED: u32 = 2; // F-18, F-22
+const VERSION_OPEN_FRAMES: u32 = 3; // F-18, F-89
 pub(super) const CRC_AT: usize = 64;
 const HEADER_USED: usize = CRC_AT + 4;
 const COMPACTED_CRC_AT: usize = 96; // F-22
@@ -26,6 +27,8 @@ pub(crate) struct Header {
     pub(crate) bytes: u64,
     /// The partition that the segment belongs to.
     pub(crate) owner: Owner,
+    /// Whether the segment may have [open frames](crate::storage::open_frame). A compacted one has none.
+    pub(crate) allows_open_frames: bool,
     /// Compaction metadata, or `None` if the segment has not been compacted.
     pub(crate) compacted: Option<Compacted>,
 }
@@ -68,7 +71,11 @@ impl Header {
     /// Encodes the header. The rest of the first page is zeros.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut bytes = vec![0; if self.compacted.is_some() { COMPACTED_USED } else { HEADER_USED }];
-        let version = if self.compacted.is_some() { VERSION_COMPACTED } else { VERSION_PLAIN };
+        let version = match self.compacted {
+            Some(_) => VERSION_COMPACTED,
+            None if self.allows_open_frames => VERSION_OPEN_FRAMES,
+            None => VERSION_PLAIN,
+        };
         bytes[..8].copy_from_slice(MAGIC);
         bytes[8..12].copy_from_slice(&version.to_le_bytes());
         bytes[12..16].copy_from_slice(&self.owner.partition.to_le_bytes());
@@ -101,8 +108,9 @@ impl Header {
         if small(bytes, CRC_AT) != crc32fast::hash(&bytes[..CRC_AT]) {
             return Err(HeaderError::Damaged("segment header checksum mismatch"));
         }
-        let compacted = match small(bytes, 8) {
-            VERSION_PLAIN => None,
+        let version = small(bytes, 8);
+        let compacted = match version {
+            VERSION_PLAIN | VERSION_OPEN_FRAMES => None,
             VERSION_COMPACTED => Some(Compacted::decode(bytes).map_err(HeaderError::Damaged)?),
             version => return Err(HeaderError::Version(version)),
         };
@@ -112,6 +120,7 @@ impl Header {
             base_offset: number(bytes, 24),
             bytes: number(bytes, 32),
             owner: Owner { topic, partition: small(bytes, 12) },
+            allows_open_frames: version == VERSION_OPEN_FRAMES,
             compacted,
         };
         if header.owner != owner {
@@ -158,4 +167,4 @@ fn small(bytes: &[u8], at: usize) -> u32 {
 }
 
 /// The newest segment format version that this release reads.
-pub(crate) const VERSION_SUPPORTED: u32 = VERSION_COMPACTED;
+pub(crate) const VERSION_SUPPORTED: u32 = VERSION_OPEN_FRAMES;

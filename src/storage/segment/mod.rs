@@ -10,6 +10,7 @@
 pub(crate) mod header;
 pub(crate) mod preallocated;
 mod recent;
+mod appended;
 pub(crate) mod file;
 pub(crate) mod reader;
 pub(crate) mod writer;
@@ -204,6 +205,14 @@ impl Segment {
         self.map.committed()
     }
 
+    /// Makes the frame at `position` readable if it is still growing.
+    #[inline]
+    pub(crate) fn reach(&self, position: u64) {
+        if position >= self.committed() {
+            self.file.close_frame();
+        }
+    }
+
     /// Borrows a byte range of the segment file. The range must lie within the part that has been completely written.
     #[inline]
     pub(crate) fn bytes(&self, range: Range<u64>) -> &[u8] {
@@ -265,6 +274,7 @@ impl Segment {
     /// # Errors
     /// The error of the disk, if the index has to be built.
     pub(crate) fn latest(&self) -> Result<Timestamp> {
+        self.file.close_frame();
         self.with_index(Index::latest).map_err(|error| Error::io("read", self.path(), error))
     }
 
@@ -274,6 +284,7 @@ impl Segment {
         if let Some(end) = self.file.end_position(offset).filter(|_| self.end_offset() == offset) {
             return Ok(Some(end));
         }
+        self.file.close_frame();
         let mut reader = FrameReader::default();
         let mut position = self.position_before(&mut reader, offset);
         let is_found = loop {

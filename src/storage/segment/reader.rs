@@ -11,11 +11,14 @@ use std::time::Duration;
 use crate::platform::time::Deadline;
 use crate::storage::frame::{self, FrameLocation, HEAD_LEN, Head, Kind};
 use crate::storage::mmap::Map;
+use crate::storage::open_frame;
 use crate::storage::segment::header::Header;
 use crate::storage::segment::{FrameRead, PAGE, Segment};
 
 /// The most bytes that are read beyond a frame.
 const AHEAD_MAX: u64 = 1 << 20;
+/// The bytes that are read after a seek. They reach from an entry of the index to the end of the next small frame.
+const FIRST_READ: u64 = 32 << 10;
 /// The time for which a reader relies on loaded pages. Later the kernel may have evicted them.
 const LOADED_FOR: Duration = Duration::from_millis(200);
 
@@ -59,6 +62,10 @@ impl LoadedPages {
             let is_sequential = is_near && range.start <= self.bytes.end;
             let ahead = if is_sequential { 4 * (self.bytes.end - self.bytes.start) } else { 0 };
             let end = range.end.max(range.start + ahead.min(AHEAD_MAX)).min(map.committed());
+            if !is_sequential {
+                // For a page that it lacks, the kernel would read half a megabyte or more around it.
+                map.request(range.start..map.committed().min(range.start + FIRST_READ));
+            }
             // The pages ahead may be a hole, for which a full tmpfs has no room.
             let loaded = [end, range.end].into_iter().find(|end| map.check_readable(range.start..*end).is_ok());
             let end = loaded.unwrap_or(end);
@@ -79,6 +86,8 @@ pub(crate) struct FrameReader {
     /// The generation of the segment that `bytes` are from, and their position in it.
     start: (u64, u64),
     bytes: Vec<u8>,
+    /// The closed copy of the last open frame.
+    closed: Vec<u8>,
 }
 
 impl FrameReader {
@@ -87,11 +96,14 @@ impl FrameReader {
         Self { loaded: Some(LoadedPages::default()), ..Self::default() }
     }
 
-    /// Returns whether the frame at `position` is borrowed from the map, and not copied. One in memory always is.
+    /// Returns whether the frame at `position` is borrowed from the map, and not copied. One in memory is, unless it is open.
     #[inline]
     pub(crate) fn borrows(&mut self, segment: &Segment, position: u64) -> bool {
         let place = FrameLocation { generation: segment.generation(), position };
-        !segment.map.is_backed_by_file() || self.loaded.as_mut().is_some_and(|it| it.cover_frame(&segment.map, place))
+        let is_loaded = !segment.map.is_backed_by_file()
+            || self.loaded.as_mut().is_some_and(|it| it.cover_frame(&segment.map, place));
+        let head = position..position + HEAD_LEN;
+        is_loaded && (head.end > segment.committed() || open_frame::claimed_len(segment.bytes(head)).is_none())
     }
 
     /// Returns the position up to which the map can be read from `position` on, right after a frame has been borrowed.
@@ -107,6 +119,7 @@ impl FrameReader {
     /// Frees the buffer.
     pub(crate) fn release(&mut self) {
         self.bytes = Vec::new();
+        self.closed = Vec::new();
     }
 
     /// Reads and validates the frame at `position`. A corrupt frame is never returned as a batch.
@@ -129,7 +142,13 @@ impl FrameReader {
             return Ok(segment.frame_at(position, committed, &(0..0)));
         }
         let place = FrameLocation { generation: segment.generation(), position };
-        let end = frame_end(place, self.load(segment, position..position + HEAD_LEN)?);
+        let head = self.load(segment, position..position + HEAD_LEN)?;
+        if let Some(len) = open_frame::claimed_len(head) {
+            self.closed = self.load(segment, position..committed.min(position + HEAD_LEN + len as u64))?.to_vec();
+            open_frame::close_copy(place, &mut self.closed);
+            return Ok(frame::decode(place, &self.closed).map(FrameRead::from));
+        }
+        let end = frame_end(place, head);
         Ok(frame::decode(place, self.load(segment, position..end.min(committed))?).map(FrameRead::from))
     }
 

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::batch::HEADER_LEN;
+use crate::batch::single::RecordBody;
 use crate::common::types::{Offset, Timestamp};
 use crate::platform::fs::File;
 use crate::platform::fs::cache::{Descriptor, FileCache};
@@ -16,7 +17,9 @@ use crate::storage::file_name::FileName;
 use crate::storage::frame::{self, FrameLocation, HEAD_LEN, Head, Kind};
 use crate::storage::guarded_store::{check_signal_mask, has_handler};
 use crate::storage::index::Index;
-use crate::storage::segment::file::{Appended, SegmentFile};
+use crate::storage::open_frame::OpenFrame;
+use crate::storage::segment::appended::Appended;
+use crate::storage::segment::file::SegmentFile;
 use crate::storage::segment::header::Header;
 use crate::storage::segment::preallocated::{PreallocatedSegment, parent};
 use crate::storage::segment::{FIRST_FRAME, PAGE, Span, index_frame};
@@ -30,6 +33,11 @@ const UNMAPPED_BYTES: u64 = 1 << 20;
 
 /// How far ahead of an append through the map its memory is loaded into the processor's cache, in bytes.
 const PREFETCH_AHEAD: u64 = 2 << 10;
+
+/// The frames in a row that other threads close, from which a reader counts as following closely. An fsync closes only one.
+const TAKEN_FRAMES_MAX: u8 = 2;
+/// The single records that then get frames of their own, which that reader needs no lock for.
+const FRAMED_RECORDS: u32 = 4096;
 
 /// The batch size from which `pwrite` is used instead of the memory map. From this size on, `pwrite` is faster than
 /// faulting in new pages.
@@ -60,6 +68,12 @@ pub(crate) struct SegmentWriter {
     /// The end of the bytes that a failed write may have left after the last frame.
     residue_end: Option<u64>,
     position: u64,
+    /// Whether this writer has left its last frame open. Another thread may have closed it since.
+    is_growing: bool,
+    /// The frames in a row that other threads have closed.
+    taken_frames: u8,
+    /// The single records that still get frames of their own, because a reader is following closely.
+    framed: u32,
     /// The number of bytes at the start of the segment file that have allocated disk blocks.
     allocated: u64,
     /// The byte position up to which prefaulting has been requested, or zeros have been written.
@@ -130,6 +144,9 @@ impl SegmentWriter {
             segment,
             residue_end: None,
             position,
+            is_growing: false,
+            taken_frames: 0,
+            framed: 0,
             allocated,
             prepared: 0,
             unmapped_until: 0,
@@ -184,7 +201,7 @@ impl SegmentWriter {
     pub(crate) fn take_finished(&mut self, len: usize) -> Option<Range<u64>> {
         // The next store into an unfinished folio would have all of it written again.
         let step = WRITE_BACK_BYTES.max(if len < WRITE_FROM { self.store_unit() } else { 0 });
-        let end = self.position & !(step - 1);
+        let end = self.segment.written() & !(step - 1);
         (end > self.written_back).then(|| std::mem::replace(&mut self.written_back, end)..end)
     }
 
@@ -237,6 +254,7 @@ impl SegmentWriter {
         let end = range.end;
         self.segment.descriptor()?.file.preallocate(range)?;
         self.allocated = self.allocated.max(end);
+        self.stop_growing();
         self.segment.grow_to(self.allocated);
         Ok(())
     }
@@ -258,12 +276,14 @@ impl SegmentWriter {
         let is_stored = is_to_store && self.store(place, head, batch, span)
             || self.map_if_needed() && is_to_store && self.store(place, head, batch, span);
         if !is_stored {
+            self.segment.close_frame();
             write_frame(&*self.segment.descriptor()?.file, place, head, batch)?;
             self.publish(&mut self.segment.appended.write(), end, span);
         }
         if keeps_copy {
             self.segment.recent.lock().push(self.position, end, head.encode(place), batch);
         }
+        self.is_growing = false;
         self.position = end;
         Ok(())
     }
@@ -282,8 +302,79 @@ impl SegmentWriter {
         let is_stored = self.store(place, head, batch, span);
         if is_stored {
             self.position = head.end(place.position);
+            self.is_growing = false;
         }
         is_stored
+    }
+
+    /// Returns whether this writer has left its last frame open.
+    #[inline(always)]
+    pub(crate) fn is_growing(&self) -> bool {
+        self.is_growing
+    }
+
+    /// Makes the next single record open another frame.
+    pub(crate) fn stop_growing(&mut self) {
+        self.is_growing = false;
+    }
+
+    /// Adds a record to the open frame, under the conditions of [`try_store`](Self::try_store), and returns whether it has.
+    #[inline(always)]
+    pub(crate) fn try_grow(&mut self, body: RecordBody<'_>, timestamp: Timestamp, tick: Timestamp) -> bool {
+        if !self.is_growing() || self.permit.is_inherited() {
+            return false;
+        }
+        check_signal_mask(Some(tick.0));
+        let mut appended = self.segment.appended.write();
+        let Appended { map: Some((_, map)), open: Some(open), .. } = &mut *appended else { return false };
+        if !open.push(map, body, timestamp) {
+            return false;
+        }
+        self.segment.set_end_offset(open.batch.end_offset());
+        self.position = open.end();
+        true
+    }
+
+    /// Adds the record of `single` to the open frame, or opens one that may grow to `len_max` bytes, under the conditions of
+    /// [`try_store`](Self::try_store). Returns whether it has, which spoils `single`. That batch must have no producer ID.
+    #[inline(always)]
+    pub(crate) fn try_share(&mut self, single: &mut [u8], span: Span, tick: Timestamp, len_max: usize) -> bool {
+        if self.framed > 0 || single.len() >= WRITE_FROM || !self.segment.header.allows_open_frames {
+            self.framed = self.framed.saturating_sub(1);
+            return false;
+        }
+        self.share(single, span, tick, len_max)
+    }
+
+    #[inline(never)]
+    fn share(&mut self, single: &mut [u8], span: Span, tick: Timestamp, len_max: usize) -> bool {
+        if self.try_grow(RecordBody::of_single(single), span.max_timestamp, tick) {
+            return true;
+        }
+        check_signal_mask(Some(tick.0));
+        let mut appended = self.segment.appended.write();
+        if std::mem::take(&mut self.is_growing) {
+            self.taken_frames = if appended.open.is_none() { TAKEN_FRAMES_MAX.min(self.taken_frames + 1) } else { 0 };
+            if self.taken_frames == TAKEN_FRAMES_MAX {
+                self.framed = FRAMED_RECORDS;
+                return false;
+            }
+        }
+        if self.permit.is_inherited() {
+            return false;
+        }
+        self.segment.end_open_frame(&mut appended, true);
+        let place = FrameLocation { generation: self.segment.header.generation, position: self.position };
+        let Some(open) = appended.map.as_mut().and_then(|(_, map)| OpenFrame::open(map, place, single, len_max)) else {
+            return false;
+        };
+        self.position = appended.open.insert(open).end();
+        self.is_growing = true;
+        // Relaxed: published by the Release store of the end offset.
+        self.segment.has_grown.store(true, Ordering::Relaxed);
+        self.segment.usage.mark();
+        self.segment.set_end_offset(span.end_offset);
+        true
     }
 
     /// Writes the records of `batch` to where they belong if its frame starts at `position`, beyond the end of the segment.
@@ -306,6 +397,7 @@ impl SegmentWriter {
     pub(crate) fn append_head(&mut self, batch: &[u8], span: Span) -> io::Result<()> {
         let place = FrameLocation { generation: self.segment.header.generation, position: self.position };
         let head = Head::new(place, Kind::Batch, batch.len() as u32, batch);
+        self.segment.close_frame();
         self.map_if_needed();
         let file = self.segment.descriptor()?.file;
         file.write_at(&batch[..HEADER_LEN], place.position + HEAD_LEN)?;
@@ -326,6 +418,7 @@ impl SegmentWriter {
     #[inline(always)]
     fn store(&self, place: FrameLocation, head: Head, batch: &[u8], span: Span) -> bool {
         let mut appended = self.segment.appended.write();
+        self.segment.end_open_frame(&mut appended, true);
         let Some((_, map)) = &mut appended.map else { return false };
         // Releasing a lock waits for all earlier stores, so a cache miss in the map would stall the append.
         map.prefetch(place.position + PREFETCH_AHEAD);
@@ -339,12 +432,7 @@ impl SegmentWriter {
     /// Makes the frame from the writer's position to byte `end` readable.
     #[inline(always)]
     fn publish(&self, appended: &mut Appended, end: u64, span: Span) {
-        if let Some((_, map)) = &mut appended.map {
-            map.commit(end);
-        }
-        if let Some(index) = &mut appended.index {
-            index.add_frame(index_frame(self.position, end, span));
-        }
+        appended.add(index_frame(self.position, end, span));
         self.segment.usage.mark();
         self.segment.set_end(span.end_offset, end);
     }
@@ -407,6 +495,7 @@ impl SegmentWriter {
     /// `on_disk` is the file's size on disk in bytes. If a noticeable part of that is unused, it is given back to the file
     /// system, and the smaller size is returned.
     pub(crate) fn seal(&mut self, on_disk: u64) -> io::Result<u64> {
+        self.segment.close_frame();
         let bytes = self.segment.header.bytes;
         let used = (self.position + HEAD_LEN).next_multiple_of(PAGE);
         let mut is_trimmed = false;

@@ -27,6 +27,8 @@ const HEADER_LEN: usize = HEADER_CRC_AT + 4;
 /// The position in an entry from which its checksum covers it.
 const ENTRY_COVERED_FROM: usize = 12;
 const LAST_OF_COMMIT: u16 = 1;
+/// The flag of an entry whose segment allows open frames.
+const OPEN_FRAMES: u16 = 2;
 
 /// The name of a file of the shared log.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -130,6 +132,7 @@ impl EntryHead {
         let Target { segment, position, end_offset } = self.target;
         let narrow = |value: u64| u32::try_from(value).expect("a segment is smaller than 4 GiB").to_le_bytes();
         let commit_page = u16::try_from(self.commit / PAGE).expect("a file has fewer than 65,536 pages");
+        let flags = u16::from(self.is_last) * LAST_OF_COMMIT + u16::from(segment.allows_open_frames) * OPEN_FRAMES;
         let fields: [&[u8]; 12] = [
             &generation.to_le_bytes(),
             &[0; 4],
@@ -137,7 +140,7 @@ impl EntryHead {
             &segment.owner.topic.0.to_le_bytes(),
             &segment.owner.partition.to_le_bytes(),
             &commit_page.to_le_bytes(),
-            &if self.is_last { LAST_OF_COMMIT } else { 0 }.to_le_bytes(),
+            &flags.to_le_bytes(),
             &segment.generation.to_le_bytes(),
             &segment.base_offset.to_le_bytes(),
             &narrow(segment.bytes),
@@ -164,7 +167,9 @@ impl EntryHead {
         let flags = fields.u16()?;
         let generation = fields.u64()?;
         let base_offset = fields.u64()?;
-        let segment = Header { generation, base_offset, bytes: fields.u32()?.into(), owner, compacted: None };
+        let allows_open_frames = flags & OPEN_FRAMES != 0;
+        let segment =
+            Header { generation, base_offset, bytes: fields.u32()?.into(), owner, allows_open_frames, compacted: None };
         let target = Target { segment, position: fields.u32()?.into(), end_offset: fields.u64()? };
         let entry = bytes.get(..ENTRY_HEAD_LEN.checked_add(len as usize)?)?;
         let fits = len.is_multiple_of(8) && target.position + u64::from(len) <= segment.bytes;

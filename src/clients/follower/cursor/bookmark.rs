@@ -3,6 +3,8 @@
 use std::fmt;
 use std::str::FromStr;
 
+use crate::batch::BatchView;
+use crate::batch::growing::{GROWN_LEN_MAX, earlier_checksums};
 use crate::batch::header::BatchHeader;
 use crate::common::types::{LeaderEpoch, Offset, PartitionId, TopicId};
 use crate::storage::compaction::DELETE_HORIZON_BIT;
@@ -17,16 +19,29 @@ pub(super) struct Fingerprint {
 }
 
 impl Fingerprint {
-    /// Returns whether `found`, the batch that now has an offset of the remembered batch, is that batch or what compaction
-    /// has left of it.
-    pub(super) fn matches(self, found: &BatchHeader) -> bool {
+    /// Returns the fingerprint of `batch` as it was when it ended at `end_offset`, unless compaction has changed it. A power loss
+    /// can take just the later records of a batch that has grown.
+    pub(super) fn up_to(batch: &BatchView<'_>, end_offset: Offset) -> Option<Self> {
+        let header = batch.header();
+        let earlier = || earlier_checksums(batch.bytes(), end_offset - header.base_offset).next();
+        let crc = may_have_grown(header).then(earlier).flatten().unwrap_or(header.crc);
+        is_original(header).then_some(Self { base_offset: header.base_offset, crc, epoch: header.leader_epoch })
+    }
+
+    /// Returns whether `batch`, which now has an offset of the remembered batch, is that batch, what it has grown to, or what
+    /// compaction has left of it. The remembered batch has reached at least `end_offset`.
+    pub(super) fn matches(self, batch: &BatchView<'_>, end_offset: Offset) -> bool {
+        let found = batch.header();
         // One empty batch can stand for many that compaction has removed.
         if found.records_count == 0 {
             return true;
         }
         // F-41: the epochs -1 and 0 are unknown.
         let is_same_epoch = self.epoch == found.leader_epoch || self.epoch.min(found.leader_epoch) <= 0;
-        self.base_offset == found.base_offset && is_same_epoch && (self.crc == found.crc || !is_original(found))
+        let has_grown = || earlier_checksums(batch.bytes(), end_offset - self.base_offset).any(|crc| crc == self.crc);
+        self.base_offset == found.base_offset
+            && is_same_epoch
+            && (self.crc == found.crc || !is_original(found) || has_grown())
     }
 }
 
@@ -35,6 +50,12 @@ impl Fingerprint {
 pub(super) fn is_original(header: &BatchHeader) -> bool {
     let is_whole = u64::from(header.records_count) == header.end_offset() - header.base_offset;
     is_whole && header.attributes & DELETE_HORIZON_BIT == 0
+}
+
+/// Returns whether a batch can be that of an open frame (F-89).
+#[inline]
+pub(super) fn may_have_grown(header: &BatchHeader) -> bool {
+    header.batch_len <= GROWN_LEN_MAX && header.attributes == 0 && header.producer_id == -1
 }
 
 /// The position of a follower in one partition, from which another process can resume.

@@ -21,12 +21,12 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use crate::batch::BatchError;
 use crate::batch::header::BatchHeader;
+use crate::batch::{BatchError, BatchView};
 use crate::clients::follower::cursor::bookmark::{Fingerprint, Mark};
 use crate::clients::follower::cursor::fetched::{Fetched, SegmentRange};
 use crate::clients::follower::cursor::files::{Anchor, PartitionFiles};
-use crate::clients::follower::cursor::place::{Place, Seen, Step};
+use crate::clients::follower::cursor::place::{OpenCopy, Place, Seen, Step};
 use crate::clients::follower::cursor::scan::{Scan, Stop};
 use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
@@ -159,22 +159,26 @@ impl FileCursor {
     }
 
     /// Returns the mark for resuming at `position`, an offset that this cursor has reached. It reads the files only if the
-    /// record before that offset is not in the last batch that the cursor has passed.
+    /// record before that offset is not in the last batch that the cursor has passed, or if a power loss could still shorten that.
     ///
     /// # Errors
     /// [`Error::Diverged`], [`Error::UnsupportedVersion`], [`Error::Io`].
     pub(crate) fn bookmark(&self, position: Offset) -> Result<Mark> {
+        let synced = self.place.as_ref().and_then(|place| place.map.as_ref()).map_or(0, |map| map.committed());
+        let may_shrink = |last: &Seen| last.may_have_grown && last.end_offset > position && last.position >= synced;
         let before = match (position.checked_sub(1), self.last_seen()) {
             (None, _) => None,
-            (Some(offset), Some((last, _))) if last.has(offset) => last.fingerprint(),
+            (Some(offset), Some((last, _))) if last.has(offset) && !may_shrink(&last) => last.fingerprint(),
             (Some(offset), _) => {
                 let found = self.files.scan(|scan| {
-                    let found = batch_at(scan, offset, self.anchor_before(offset))?;
+                    let found = batch_at(scan, offset, self.anchor_before(offset), |batch| {
+                        Fingerprint::up_to(batch, position)
+                    })?;
                     self.verify(scan).map(|()| found)
                 });
                 match found {
                     Err(Error::TopicDeleted { .. } | Error::OffsetOutOfRange { .. }) => None,
-                    found => found?.and_then(|header| Seen::new(&header, 0).fingerprint()),
+                    found => found?.flatten(),
                 }
             }
         };
@@ -191,7 +195,9 @@ impl FileCursor {
             return Err(Error::TopicDeleted { topic: self.files.name().topic.to_string() });
         }
         self.seek(mark.offset);
-        let seen = |batch: Fingerprint| (Seen { position: 0, end_offset: mark.offset, batch, is_original: true }, None);
+        let seen = |batch: Fingerprint| {
+            (Seen { position: 0, end_offset: mark.offset, batch, is_original: true, may_have_grown: false }, None)
+        };
         self.remembered = mark.before.map(seen);
         self.files.scan(|scan| self.verify(scan))
     }
@@ -304,7 +310,7 @@ impl FileCursor {
             return Err(self.files.out_of_range(next, scan.offsets()?));
         }
         let last = self.last_seen().map(|(last, _)| last);
-        let expected = last.filter(|last| last.has(from)).and_then(|last| last.fingerprint());
+        let expected = last.filter(|last| last.has(from) && last.is_original);
         if expected.is_none() {
             self.verify(scan)?;
         }
@@ -314,7 +320,7 @@ impl FileCursor {
             let seen = Seen::new(batch.header(), anchor.position);
             if seen.has(from) {
                 before = Some((seen, anchor.segment));
-                is_same = expected.is_none_or(|expected| expected.matches(batch.header()));
+                is_same = expected.is_none_or(|expected| expected.matches(batch));
             }
             is_same && seen.end_offset <= next
         })?;
@@ -328,11 +334,11 @@ impl FileCursor {
     /// Checks that the last batch that the cursor has passed is still in the log, unless retention or compaction has
     /// removed it or it is corrupt.
     fn verify(&self, scan: &mut Scan<'_>) -> Result<()> {
-        let Some((last, _)) = self.last_seen() else { return Ok(()) };
-        let (Some(expected), offset) = (last.fingerprint(), last.end_offset - 1) else { return Ok(()) };
-        match batch_at(scan, offset, self.anchor_before(offset))? {
-            Some(found) if expected.matches(&found) => Ok(()),
-            Some(_) => Err(self.diverged()),
+        let Some((last, _)) = self.last_seen().filter(|(last, _)| last.is_original) else { return Ok(()) };
+        let offset = last.end_offset - 1;
+        match batch_at(scan, offset, self.anchor_before(offset), |batch| last.matches(batch))? {
+            Some(true) => Ok(()),
+            Some(false) => Err(self.diverged()),
             None => match scan.offsets()?.end {
                 end if end <= offset => Err(self.beyond_end(scan, end)),
                 _ => Ok(()),
@@ -364,6 +370,7 @@ impl FileCursor {
         place.drop_copy();
         place.position = frame.start;
         place.last = before.filter(|(_, key)| *key == segment.key).map(|(seen, _)| seen);
+        place.open = place.last.filter(|_| !place.has_closed_last()).map(OpenCopy::unknown);
         place.known_end = if frame.is_empty() { frame.start } else { 0 };
         match &place.map {
             Some(map) => {
@@ -470,12 +477,17 @@ impl BatchCursor for FileCursor {
     }
 }
 
-/// Returns the header of the batch that has `offset`, or `None` if no intact batch in the log has it.
-fn batch_at(scan: &mut Scan<'_>, offset: Offset, hint: Option<Anchor>) -> Result<Option<BatchHeader>> {
+/// Calls `read` with the batch that has `offset`. Returns `None` if no intact batch in the log has it.
+fn batch_at<R>(
+    scan: &mut Scan<'_>,
+    offset: Offset,
+    hint: Option<Anchor>,
+    read: impl Fn(&BatchView<'_>) -> R,
+) -> Result<Option<R>> {
     let mut found = None;
     scan.run(offset, Offset::MAX, hint, &mut |batch, _| {
-        found = Some(*batch.header());
+        found = (batch.header().base_offset <= offset).then(|| read(batch));
         false
     })?;
-    Ok(found.filter(|header| header.base_offset <= offset))
+    Ok(found)
 }

@@ -3,9 +3,9 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::batch::Compression;
 use crate::batch::header::BatchHeader;
-use crate::clients::follower::cursor::bookmark::{Fingerprint, is_original};
+use crate::batch::{BatchView, Compression};
+use crate::clients::follower::cursor::bookmark::{Fingerprint, is_original, may_have_grown};
 use crate::clients::follower::cursor::fetched::{Buffer, Fetched, SegmentRange};
 use crate::clients::follower::cursor::files::Anchor;
 use crate::common::error::Result;
@@ -14,6 +14,7 @@ use crate::log::following::Following;
 use crate::log::read_ahead::{ReadAhead, ReadAheadJob};
 use crate::storage::frame::{self, ALIGN, Frame, FrameLocation, HEAD_LEN, Head, Kind};
 use crate::storage::mmap::Map;
+use crate::storage::open_frame;
 use crate::storage::segment::reader::LoadedPages;
 use crate::storage::view::{OpenSegment, SegmentKey};
 
@@ -31,13 +32,20 @@ pub(super) struct Seen {
     pub(super) end_offset: Offset,
     pub(super) batch: Fingerprint,
     pub(super) is_original: bool,
+    pub(super) may_have_grown: bool,
 }
 
 impl Seen {
     #[inline]
     pub(super) fn new(header: &BatchHeader, position: u64) -> Self {
         let batch = Fingerprint { base_offset: header.base_offset, crc: header.crc, epoch: header.leader_epoch };
-        Self { position, end_offset: header.end_offset(), batch, is_original: is_original(header) }
+        Self {
+            position,
+            end_offset: header.end_offset(),
+            batch,
+            is_original: is_original(header),
+            may_have_grown: may_have_grown(header),
+        }
     }
 
     pub(super) fn has(&self, offset: Offset) -> bool {
@@ -49,8 +57,31 @@ impl Seen {
         self.is_original.then_some(self.batch)
     }
 
+    /// Returns whether `batch` is this one; see [`Fingerprint::matches`].
+    pub(super) fn matches(&self, batch: &BatchView<'_>) -> bool {
+        self.fingerprint().is_none_or(|fingerprint| fingerprint.matches(batch, self.end_offset))
+    }
+
     pub(super) fn anchor(&self, segment: SegmentKey) -> Anchor {
         Anchor { segment, position: self.position, offset: self.batch.base_offset }
+    }
+}
+
+/// An open frame, and the commit word that it had when it was copied. Any other word means that it has to be read again.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct OpenCopy {
+    position: u64,
+    word: [u8; frame::CRC_AT],
+}
+
+impl OpenCopy {
+    /// Returns the frame of a batch that a scan has found open. No frame has the word that stands for that.
+    pub(super) fn unknown(seen: Seen) -> Self {
+        Self { position: seen.position, word: [0xFF; frame::CRC_AT] }
+    }
+
+    fn is_current(&self, map: &Map) -> bool {
+        map.load(self.position).starts_with(&self.word)
     }
 }
 
@@ -76,6 +107,8 @@ pub(super) struct Place {
     pub(super) position: u64,
     /// The last batch that the cursor has passed in this segment.
     pub(super) last: Option<Seen>,
+    /// The open frame that was copied last.
+    pub(super) open: Option<OpenCopy>,
     /// A copy of frames that recovery may still zero, and their byte range in the segment.
     copy: Option<Arc<Vec<usize>>>,
     copied: Range<u64>,
@@ -87,9 +120,9 @@ pub(super) struct Place {
 
 impl Place {
     pub(super) fn new(segment: &OpenSegment, map: Option<Arc<Map>>) -> Self {
-        let (loaded, position, last, copy, copied, known_end, trail) = Default::default();
+        let (loaded, position, last, open, copy, copied, known_end, trail) = Default::default();
         let is_compacted = segment.header.compacted.is_some();
-        Self { key: segment.key, is_compacted, map, loaded, position, last, copy, copied, known_end, trail }
+        Self { key: segment.key, is_compacted, map, loaded, position, last, open, copy, copied, known_end, trail }
     }
 
     /// Returns the next batch that ends after the offset `next`.
@@ -97,17 +130,20 @@ impl Place {
     pub(super) fn read(&mut self, next: Offset, read_ahead: &ReadAhead) -> Step {
         let mut fresh = None;
         loop {
+            self.return_to_grown();
             let position = self.position;
             let place = FrameLocation { generation: self.key.generation, position };
-            let buffer = match (&self.map, &self.copy) {
-                (Some(map), _) if position < map.committed() => {
-                    let is_loaded = !map.is_backed_by_file() || read_ahead.verified(map).contains(&position);
-                    if !is_loaded && !self.loaded.cover_frame(map, place) {
-                        self.map = None;
-                        return Step::Unclear;
-                    }
-                    Buffer::Mapped(Arc::clone(map))
+            let mut synced = self.map.as_ref().filter(|map| position < map.committed());
+            if let Some(map) = synced {
+                let is_loaded = !map.is_backed_by_file() || read_ahead.verified(map).contains(&position);
+                if !is_loaded && !self.loaded.cover_frame(map, place) {
+                    self.map = None;
+                    return Step::Unclear;
                 }
+                synced = synced.filter(|map| open_frame::claimed_len(map.slice(position..map.committed())).is_none());
+            }
+            let buffer = match (synced, &self.copy) {
+                (Some(map), _) => Buffer::Mapped(Arc::clone(map)),
                 (_, Some(words)) if self.copied.contains(&position) => {
                     Buffer::Copied { words: Arc::clone(words), at: self.copied.start }
                 }
@@ -116,6 +152,7 @@ impl Place {
                         fresh = Some((position, is_followed));
                         continue;
                     }
+                    Err(_) if self.return_to_grown() => continue,
                     Err(step) => return step,
                 },
             };
@@ -123,6 +160,11 @@ impl Place {
                 frame::decode_trusting(place, buffer.bytes_from(position), &buffer.verified(read_ahead)),
                 &buffer,
             ) {
+                (Ok(Frame::Batch { batch, .. }), _)
+                    if self.last.is_some_and(|last| last.position == position && !last.matches(&batch)) =>
+                {
+                    return Step::Unclear;
+                }
                 (Ok(Frame::Batch { batch, end }), _) => (*batch.header(), end),
                 (Ok(Frame::Pad), _) | (Err(_), Buffer::Mapped(_)) => return Step::Unclear,
                 (Err(_), Buffer::Copied { .. }) => {
@@ -155,8 +197,27 @@ impl Place {
         }
     }
 
+    /// Returns the last batch's frame if that was open.
+    #[inline]
+    fn open_last(&self) -> Option<OpenCopy> {
+        self.open.filter(|open| self.last.is_some_and(|last| last.position == open.position))
+    }
+
+    /// Moves back to the last batch if that has grown or has been closed since it was copied, and returns whether it has.
+    #[inline]
+    fn return_to_grown(&mut self) -> bool {
+        let (Some(open), Some(map)) = (self.open_last(), &self.map) else { return false };
+        if self.position <= open.position || open.is_current(map) {
+            return false;
+        }
+        self.position = open.position;
+        self.open = None;
+        self.copied = 0..0;
+        true
+    }
+
     /// Copies the frames from the cursor's position on, as far as their heads are written. Returns whether the first is
-    /// followed by another head.
+    /// followed by another head. An open frame is copied alone, and its copy is closed.
     ///
     /// The writer allocates a frame and the head after it before it writes, so this touches no hole of the file. On a full
     /// tmpfs that would raise SIGBUS.
@@ -166,11 +227,22 @@ impl Place {
         let start = self.position;
         let mut end = self.position;
         let mut heads = 0;
+        let mut open = None;
         while end + HEAD_LEN <= map.len() {
             let bytes = map.load(end);
+            if let Some(len) = open_frame::claimed_len(&bytes) {
+                heads += 1;
+                if end == start && frame::end_of(start, len as u64) <= map.len() {
+                    open = bytes.first_chunk().map(|word| OpenCopy { position: start, word: *word });
+                    end = frame::end_of(start, len as u64);
+                }
+                break;
+            }
             let Some(head) = Head::read(FrameLocation { generation: self.key.generation, position: end }, bytes) else {
                 if end == start {
-                    return Err(if is_blank(bytes) { Step::Nothing } else { self.unless_known_end() });
+                    // An open frame is followed by the record that is being added to it.
+                    let is_end = is_blank(bytes) || self.open_last().is_some();
+                    return Err(if is_end { Step::Nothing } else { self.unless_known_end() });
                 }
                 break;
             };
@@ -187,10 +259,19 @@ impl Place {
             return Err(self.unless_known_end());
         }
         map.copy_to(start..end, unshared(&mut self.copy));
-        // Only after the copy: recovery zeroes the old frames before the broker writes others.
-        if !self.is_intact() {
+        // Only after the copy: recovery zeroes the old frames before the broker writes others. The last batch is compared instead
+        // when it is read again.
+        if self.last.is_none_or(|last| last.position != start) && !self.is_intact() {
             self.copied = 0..0;
             return Err(Step::Unclear);
+        }
+        if let Some(open) = open {
+            let copy: &mut [u8] = bytemuck::cast_slice_mut(unshared(&mut self.copy));
+            // The copy may have a later word.
+            copy[..frame::CRC_AT].copy_from_slice(&open.word);
+            if open_frame::close_copy(FrameLocation { generation: self.key.generation, position: start }, copy) {
+                self.open = Some(open);
+            }
         }
         self.copied = start..end;
         Ok(heads > 1)
@@ -204,6 +285,8 @@ impl Place {
         // A truncated file can end in the padding of an intact frame.
         let len = (read.map_err(|e| segment.unreadable(e))? as u64).next_multiple_of(ALIGN);
         words.truncate(len as usize / size_of::<usize>());
+        let place = FrameLocation { generation: self.key.generation, position: frame.start };
+        open_frame::close_copy(place, bytemuck::cast_slice_mut(words));
         self.copied = frame.start..frame.start + len;
         Ok(())
     }
@@ -239,12 +322,20 @@ impl Place {
             .is_some_and(|map| at >= map.committed() && at + HEAD_LEN <= map.len() && is_blank(map.load(at)))
     }
 
-    /// Returns whether the last batch that the cursor has passed is still in the map.
+    /// Returns whether the last batch that the cursor has passed is still in the map, and has not grown.
     #[inline]
     pub(super) fn is_intact(&self) -> bool {
+        let is_current = |open: OpenCopy| self.map.as_ref().is_some_and(|map| open.is_current(map));
+        self.open_last().is_some_and(is_current) || self.has_closed_last()
+    }
+
+    /// Returns whether the map has the last batch that the cursor has passed in a closed frame.
+    #[inline]
+    pub(super) fn has_closed_last(&self) -> bool {
         let (Some(map), Some(last)) = (&self.map, &self.last) else { return true };
         // F-12: the checksum is at byte 17 of the batch.
-        map.load(last.position + HEAD_LEN + 16)[1..5] == last.batch.crc.to_be_bytes()
+        open_frame::claimed_len(&map.load(last.position)).is_none()
+            && map.load(last.position + HEAD_LEN + 16)[1..5] == last.batch.crc.to_be_bytes()
     }
 
     /// Returns a batch that the cursor has passed in this segment and that starts at or shortly before `offset`.

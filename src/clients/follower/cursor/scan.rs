@@ -168,7 +168,7 @@ impl<'a> Scan<'a> {
             };
             let mut at = FramePosition { position, offset };
             let end = self.view.walk(&segment, &mut at, &mut |found| match found {
-                Found::Batch(batch, frame) => {
+                Found::Batch { batch, frame, .. } => {
                     let anchor =
                         Anchor { segment: segment.key, position: frame.start, offset: batch.header().base_offset };
                     Ok(batch.header().end_offset() <= from || visit(&batch, anchor))
